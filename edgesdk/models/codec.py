@@ -271,6 +271,8 @@ class Codec:
     def _detections(self, found: ScoredBoxes, geometry: Geometry, iou: float | None) -> Detections:
         decode = self.card.decode
         assert not isinstance(decode, Classify | Embed | Raw)
+        if not len(found.scores):
+            return Detections.empty()
         if decode.ignore:
             found = found.take(~np.isin(found.classes + self._offset, decode.ignore))
         own_iou = getattr(decode, "iou", None)

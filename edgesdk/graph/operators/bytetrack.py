@@ -148,6 +148,15 @@ class ByteTrack:
             self._clear()
         self._seen = (info.incarnation, now)
         self._frames += 1
+        # Of two steps the longer one may have frames in it that were held.
+        usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
+        self._forget(now, max(self._lost_ns, _FRAMES_LOST * usual_ns))
+        # Lost tracks do not go on growing or shrinking.
+        self._filter.velocity[self._lost, 3] = 0.0
+        self._filter.predict(min(max((now - before) * _FRAMES, 0.1), 30.0))
+        if not len(detections):  # as in most frames of most cameras
+            self._lost[:] = True
+            return replace(detections, track_ids=np.zeros(0, np.int64))
         boxes = detections.boxes.astype(np.float64)
         scores = detections.scores.astype(np.float64)
         labels = detections.label_ids
@@ -155,12 +164,6 @@ class ByteTrack:
         boxes[~real] = 0.0
         high = np.flatnonzero(real & (scores >= self._high))
         low = np.flatnonzero(real & (scores < self._high) & (scores >= self._low))
-        # Of two steps the longer one may have frames in it that were held.
-        usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
-        self._forget(now, max(self._lost_ns, _FRAMES_LOST * usual_ns))
-        # Lost tracks do not go on growing or shrinking.
-        self._filter.velocity[self._lost, 3] = 0.0
-        self._filter.predict(min(max((now - before) * _FRAMES, 0.1), 30.0))
         overlaps = self._similarity(boxes, labels)
         by_score = overlaps * scores[None, :]
 
@@ -253,6 +256,8 @@ class ByteTrack:
 
 def _wider(boxes: Floats, margin: float) -> Floats:
     """Returns *boxes* wider by *margin* of their width on either side, higher by half as much."""
+    if not margin:
+        return boxes
     width, height = boxes[:, 2] - boxes[:, 0], boxes[:, 3] - boxes[:, 1]
     x, y = margin * width, margin / 2 * height
     return boxes + np.stack([-x, -y, x, y], axis=1)
@@ -262,9 +267,9 @@ def _overlaps(a: Floats, b: Floats) -> Floats:
     """Returns the IoU of each of *a* ``[n, 4]`` with each of *b* ``[m, 4]``: float64 ``[n, m]``."""
     low = np.maximum(a[:, None, :2], b[None, :, :2])
     high = np.minimum(a[:, None, 2:], b[None, :, 2:])
-    common = np.prod(np.maximum(high - low, 0.0), axis=2)
-    area_a = np.prod(np.maximum(a[:, 2:] - a[:, :2], 0.0), axis=1)
-    area_b = np.prod(np.maximum(b[:, 2:] - b[:, :2], 0.0), axis=1)
+    common = np.maximum(high - low, 0.0).prod(axis=2)
+    area_a = np.maximum(a[:, 2:] - a[:, :2], 0.0).prod(axis=1)
+    area_b = np.maximum(b[:, 2:] - b[:, :2], 0.0).prod(axis=1)
     union = area_a[:, None] + area_b[None, :] - common
     return np.asarray(common / np.maximum(union, 1e-9))
 

@@ -111,8 +111,10 @@ class Detector:
                 order = "centre"
                 normalised = kind.normalised if isinstance(kind, YoloV5) else False
                 boxes, scores, classes = self._by_objectness(roles, image, score)
+        if not len(boxes):
+            return _NOTHING
         if normalised is None:  # in pixels they span the input, in [0, 1] they never reach 2
-            normalised = len(boxes) > 0 and bool(np.nanmax(boxes[:, :4]) <= 2.0)
+            normalised = bool(np.nanmax(boxes[:, :4]) <= 2.0)
         if normalised:
             sides = self._size[::-1] if order == "yxyx" else self._size
             boxes = boxes * np.array([*sides, *sides, 1][: boxes.shape[1]], np.float32)
@@ -134,7 +136,8 @@ class Detector:
         n = min(len(boxes), len(scores), len(classes))
         count = roles.get("count")
         if count is not None and count.size > image:
-            n = min(n, max(0, int(np.nan_to_num(float(count.flat[image]), posinf=0, neginf=0))))
+            said = float(count.flat[image])
+            n = min(n, int(said)) if 0 < said < np.inf else 0
         rows = np.flatnonzero(scores[:n] >= score)
         return boxes[rows, :4], scores[rows], classes[rows]
 
