@@ -273,16 +273,24 @@ class InferRequest:
             self._request.set_input_tensor(index, ov.Tensor(slot, shared_memory=True))
             self._slots.append(slot)
 
+    def run(self, inputs: Tensors, ins: Specs, outs: Specs) -> Tensors:
+        """Infers with the GIL free; the outputs are copies."""
+        self._fill(inputs, ins)
+        outputs = self._request.infer().values()
+        return {spec.name: array for spec, array in zip(outs, outputs, strict=True)}
+
     def start(self, inputs: Tensors, specs: Specs) -> None:
         """Copies the inputs and starts; they may change afterwards."""
-        ov = runtime()
+        self._fill(inputs, specs)
+        self._request.start_async()
+
+    def _fill(self, inputs: Tensors, specs: Specs) -> None:
         for index, spec in enumerate(specs):
             slot = self._slots[index]
             if slot is None:
-                self._request.set_input_tensor(index, ov.Tensor(inputs[spec.name]))
+                self._request.set_input_tensor(index, runtime().Tensor(inputs[spec.name]))
             else:
                 np.copyto(slot, inputs[spec.name])
-        self._request.start_async()
 
     def finish(self, specs: Specs) -> Tensors:
         """Waits with the GIL free; the outputs are copies, since the next start overwrites."""
@@ -308,18 +316,24 @@ class Compiled:
         self.inputs = tuple(_spec(port, tuple(card.inputs)) for port in model.inputs)
         self.outputs = tuple(_spec(port, card.outputs) for port in model.outputs)
         check_outputs(card, [s.name for s in self.outputs])
-        self._blocking: InferRequest | None = None
         self.idle: list[InferRequest] = []
 
-    def run(self, inputs: Tensors) -> Tensors:
-        """Runs one blocking inference; one caller at a time."""
-        if self._blocking is None:
-            self._blocking = InferRequest(self.model)
+    def take(self) -> InferRequest:
+        """Returns a request that nobody uses, to be appended to ``idle`` afterwards. Any thread."""
         try:
-            self._blocking.start(inputs, self.inputs)
-            return self._blocking.finish(self.outputs)
+            return self.idle.pop()
+        except IndexError:
+            return InferRequest(self.model)
+
+    def run(self, inputs: Tensors) -> Tensors:
+        """Runs one blocking inference. Any thread."""
+        request = self.take()
+        try:
+            return request.run(inputs, self.inputs, self.outputs)
         except RuntimeError as error:
             raise OpenVino.failure(error) from error
+        finally:
+            self.idle.append(request)
 
 
 class OpenVinoSession(CheckedSession):
@@ -358,7 +372,7 @@ class OpenVinoSession(CheckedSession):
                 compiled_from="cache" if kept else "model",
                 metadata=compiled[1].metadata,
             ),
-            options.parallel,
+            self.max_inflight if options.parallel > 1 else 1,
         )
 
     def describe(self) -> IOSpec:
@@ -367,10 +381,6 @@ class OpenVinoSession(CheckedSession):
         return (
             self._spec if one is None else replace(self._spec, executed_on=_executed_on(one.model))
         )
-
-    def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Tensors:
-        # Only requests of their own run at once.
-        return self.submit(inputs).result() if self._parallel > 1 else super().infer(inputs)
 
     def submit(
         self, inputs: Mapping[str, NDArray[Any]], done: Callable[[Ticket], None] | None = None
@@ -382,7 +392,7 @@ class OpenVinoSession(CheckedSession):
                 if self._unloaded:
                     raise self._gone()
                 compiled = self._compiled[batch]
-                request = compiled.idle.pop() if compiled.idle else InferRequest(compiled.model)
+                request = compiled.take()
                 ticket = Ticket(self._tickets)
                 ticket.notify(done)
                 ticket.start()
@@ -423,8 +433,7 @@ class OpenVinoSession(CheckedSession):
                 ticket.finish(outputs)
 
     def _reuse(self, request: InferRequest, compiled: Compiled) -> None:
-        with self._submit_lock:
-            compiled.idle.append(request)
+        compiled.idle.append(request)
         self._slots.release()
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:

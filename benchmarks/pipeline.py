@@ -97,7 +97,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cameras", default="1,4,8")
     parser.add_argument("--frames", type=int, default=250)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--threads", type=int, help="of the model; default: all cores")
     parser.add_argument("--live", type=float, default=10.0, help="seconds; 0 leaves it out")
     options = parser.parse_args()

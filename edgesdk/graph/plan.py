@@ -194,6 +194,17 @@ class ExecutionPlan:
         object.__setattr__(self, "selectors_of", MappingProxyType(chosen))
 
     @property
+    def shares_pixels(self) -> bool:
+        """Returns whether several operators, selectors aside, look at one camera's pictures."""
+        cameras = [
+            one.camera
+            for one in self.operators
+            if one.role != "selector"
+            and any(self.operators[index].gives == "frames" for index in one.inputs)
+        ]
+        return len(cameras) > len(set(cameras))
+
+    @property
     def models(self) -> dict[str, str]:
         """Returns the names of the model cards in use, by digest."""
         cards = (operator.model for operator in self.operators if operator.model is not None)

@@ -43,7 +43,7 @@ _CONVERT = {
     ("GRAY", "BGR"): cv2.COLOR_GRAY2BGR,
     ("GRAY", "RGB"): cv2.COLOR_GRAY2RGB,
 }
-_POOL_LIMIT = 8
+_POOL_LIMIT = 40  # a full batch of single pictures for each lane
 
 
 Region = tuple[int, int, int, int]
@@ -65,7 +65,7 @@ class Geometry:
         step = np.array([self.step_x, self.step_y] * 2, np.float64)
         origin = np.array([self.origin_x, self.origin_y] * 2, np.float64)
         high = np.array([self.frame_width, self.frame_height] * 2, np.float64)
-        return np.clip(boxes * step + origin, 0.0, high).astype(np.float32)
+        return np.minimum(np.maximum(boxes * step + origin, 0.0), high).astype(np.float32)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from edgesdk.capture.source import Kind
 from edgesdk.core.ring import Bell, Frame, PixelFormat, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.graph.frames import Colour, FrameInfo, FrameView
-from edgesdk.runtime.pipeline import LOSSLESS_OPEN, CameraPipeline
+from edgesdk.runtime.pipeline import LOSSLESS_HELD, LOSSLESS_OPEN, CameraPipeline
 
 if TYPE_CHECKING:
     from edgesdk.capture.recording_reader import RecordedFrames
@@ -294,7 +294,7 @@ def slots_needed(
 ) -> int:
     """Returns how many slots a camera's ring needs: what may be held on the way, four that the
     writer moves in, and *spare*; 64 at most."""
-    waiting = LOSSLESS_OPEN if pipeline.lossless else queue
+    waiting = LOSSLESS_HELD if pipeline.lossless else queue
     stages = max(1, len(pipeline.graph.pixel_stages))
     return min(_MOST_SLOTS, max(wanted, 4 + waiting + stages + int(keeps_pixels)) + spare)
 

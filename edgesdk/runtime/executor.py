@@ -21,7 +21,6 @@ from edgesdk.runtime.request import (
     Outcome,
     Request,
     Runnable,
-    Times,
     batch_sizes,
     runnable_of,
     split_requests,
@@ -387,8 +386,7 @@ class Executor:
         hung: bool = False,
     ) -> bool:
         """Reports how a batch ended; returns False where that was done before."""
-        times = outcomes[0].times if outcomes else Times()
-        took = times.prepare + times.infer + times.decode
+        took = outcomes[0].batch_ns if outcomes else 0
         with self._wake:
             if self._active.get(lane) is not active:
                 return False

@@ -21,6 +21,7 @@ from edgesdk.runtime.request import (
     Outcome,
     Request,
     Runnable,
+    SerialBatch,
     Times,
     batch_sizes,
     is_gone,
@@ -102,19 +103,21 @@ def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
             _seldom.warn("inference failed", error, started)
         took = time.monotonic_ns() - started
         times = Times(queue=started - requests[0].submitted_ns, infer=took)
-        return [Outcome(requests[0], error=error, times=times)]
+        return [Outcome(requests[0], error=error, times=times, batch_ns=took)]
 
 
 def _run_together(requests: Sequence[Request], model: Runnable, started: int) -> list[Outcome]:
     execution = None if model is requests[0].model else model.execution()
     counts = [len(request.pictures) for request in requests]
+    if len(requests) > 1:
+        for request in requests:  # each may have to run alone, and the ring needs its slots
+            request.pictures = model.shrink(request.pictures)
     inputs, geometries = model.encode(
         [p for request in requests for p in request.pictures],
         exact=any(request.exact for request in requests),
     )
     if len(requests) == 1 and not isinstance(requests[0].pictures[0], ResizedImage):
-        # The pixels are not needed any more: from here their slot in the ring is free. (Of several
-        # requests each may have to run alone.)
+        # The pixels are not needed any more: from here their slot in the ring is free.
         requests[0].pictures = ()
     encoded = time.monotonic_ns()
     outputs = model.infer(inputs, max(request.submitted_ns for request in requests))
@@ -125,17 +128,18 @@ def _run_together(requests: Sequence[Request], model: Runnable, started: int) ->
     }
     ended = time.monotonic_ns()
     outcomes = []
-    first = 0
+    first, took = 0, ended - started
     for request, count in zip(requests, counts, strict=True):
         values = decoded[request.options][first : first + count]
         first += count
+        share = count / sum(counts) if isinstance(inputs, SerialBatch) else 1
         times = Times(
-            queue=started - request.submitted_ns,
-            prepare=encoded - started,
-            infer=inferred - encoded,
-            decode=ended - inferred,
+            queue=started - request.submitted_ns + int((1 - share) * took),
+            prepare=int(share * (encoded - started)),
+            infer=int(share * (inferred - encoded)),
+            decode=int(share * (ended - inferred)),
         )
-        outcomes.append(Outcome(request, values=values, times=times, execution=execution))
+        outcomes.append(Outcome(request, values, times=times, execution=execution, batch_ns=took))
     return outcomes
 
 

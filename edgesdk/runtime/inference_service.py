@@ -121,8 +121,7 @@ class ExecutorPool:
         with self._lock:
             if not self.executors:
                 alone = self._operator_registry is not None or isinstance(model, StandInModel)
-                # One more than run at once: its batch is encoded, or decoded, meanwhile. Of several
-                # that run at once one ends first, and another has to be ready then.
+                # One more than run at once: its batch is encoded, or decoded, meanwhile.
                 lanes = 1 if alone else max(one.lanes for one in model.instances)
                 executor = Executor(model.runs_on, self._report, lanes=lanes, devices=MAX_LANES)
                 self.executors = {model.runs_on: executor}

@@ -37,7 +37,7 @@ from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
 from edgesdk.models.preprocess import ResizedImage
-from edgesdk.runtime.request import Execution, ImageRegion
+from edgesdk.runtime.request import MAX_GROUP, Execution, ImageRegion, SerialBatch
 
 _KEPT = 2000
 _MAX_BYTES = 4 << 20
@@ -116,12 +116,6 @@ class KnownModel:
         return cls(card, variant, card.sha256_of(variant) if known else "", Codec(card, variant))
 
 
-class _Parts(NamedTuple):
-    """Joins the inputs or outputs of several inferences, so that they look like one batch."""
-
-    each: Sequence[Any]
-
-
 @dataclass(frozen=True, eq=False)
 class LoadedModel(KnownModel):
     """Runs one variant of a card in a session. Thread-safe.
@@ -149,7 +143,7 @@ class LoadedModel(KnownModel):
     @property
     def lanes(self) -> int:
         """Returns how many batches in flight keep its device busy."""
-        return self.parallel + 1 + (self.parallel > 1)
+        return self.parallel + 1
 
     @property
     def pace_ns(self) -> int:
@@ -158,7 +152,7 @@ class LoadedModel(KnownModel):
 
     @cached_property
     def max_batch(self) -> int:
-        return self.batches[-1]
+        return len(self.costs_ns)
 
     def revive(self) -> None:
         if isinstance(self.session, RenewableSession):
@@ -199,7 +193,7 @@ class LoadedModel(KnownModel):
             inputs, geometries = zip(
                 *(self.encode(part, exact=exact) for part in parts), strict=True
             )
-            return _Parts(inputs), geometries
+            return SerialBatch(inputs), geometries
         size = next(size for size in sizes if size >= count)
         # A file that was exported for so many pictures at once takes no fewer.
         return self.codec.encode(pictures, size * self.codec.batch)
@@ -207,15 +201,15 @@ class LoadedModel(KnownModel):
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
         """Runs one batch. *ready_ns*: since when it could have run, which emulated accelerators
         ask."""
-        if isinstance(inputs, _Parts):
-            return _Parts([self.infer(each) for each in inputs.each])
+        if isinstance(inputs, SerialBatch):
+            return SerialBatch([self.infer(each) for each in inputs.each])
         return self.session.infer(inputs)
 
     def decode(
         self, outputs: Any, geometries: Sequence[Any], options: tuple[tuple[str, Any], ...]
     ) -> Sequence[Any]:
         """Returns one value for each picture."""
-        if isinstance(outputs, _Parts):
+        if isinstance(outputs, SerialBatch):
             parts = zip(outputs.each, geometries, strict=True)
             return [value for part, placed in parts for value in self.decode(part, placed, options)]
         return self.codec.decode(outputs, geometries, **dict(options))
@@ -259,6 +253,9 @@ class ModelLoader:
     ) -> None:
         self._threads = threads or len(os.sched_getaffinity(0))
         self._parallel = parallel
+        self.serial_ns = 0
+        """How long a SerialBatch of the models that are loaded from now on may take, where
+        inferences run in parallel."""
         self._preferred = tuple(backends)
         self._store = store
         self._speeds = BenchmarkCache(speeds or Path(os.devnull))
@@ -343,7 +340,8 @@ class ModelLoader:
             except (ModelError, BackendError) as error:
                 refusals.append((f"{way.backend.name}: {error}", error))
                 continue
-            self._speeds.put(keys[way], found.pace_ns)
+            # A busy moment must not hand the next run to another runtime, with other results.
+            self._speeds.put(keys[way], min(found.pace_ns, known[way] or found.pace_ns))
             if best is not None:
                 slower, found = sorted((best, found), key=lambda model: -model.pace_ns)
                 slower.session.unload()
@@ -434,7 +432,7 @@ class ModelLoader:
                 session,
                 spec,
                 sizes,
-                _cost_by_items(costs, sizes),
+                _cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0),
                 device.full_name,
                 _equal(session, spec, sizes),
                 parallel,
@@ -517,8 +515,14 @@ def _equal(session: Session, spec: IOSpec, sizes: Sequence[int]) -> tuple[int, .
     )
 
 
-def _cost_by_items(costs: Mapping[int, int], sizes: Sequence[int]) -> tuple[int, ...]:
+def _cost_by_items(
+    costs: Mapping[int, int], sizes: Sequence[int], serial_ns: int
+) -> tuple[int, ...]:
     """Returns the cost of 1, 2, ... items: that of the smallest batch that holds them, never
-    falling."""
+    falling; then that of several batches in a row, while it is within *serial_ns*."""
     each = [next(size for size in sizes if size >= items) for items in range(1, sizes[-1] + 1)]
-    return tuple(accumulate((max(1, costs[size]) for size in each), max))
+    found = list(accumulate((max(1, costs[size]) for size in each), max))
+    most, full = len(found), found[-1]
+    while len(found) < MAX_GROUP and found[-most] + full <= serial_ns:
+        found.append(found[-most] + full)
+    return tuple(found)

@@ -79,6 +79,11 @@ _LEAVE_S = 6.0
 _SWITCH_S = 10.0
 _CLOSE_SINKS_S = 1.0
 _LOOK_S = 0.02
+# Each inference drives all else out of the processor's caches: where nobody waits for a result,
+# what is done around them is done for as many in one go as take so long.
+_SERIAL_NS = 160_000_000
+# Frames that stay in their ring meanwhile are few: one lane must not take them all.
+_SERIAL_HELD_NS = 10_000_000
 
 
 class Node:
@@ -138,9 +143,10 @@ class Node:
         self.result_store = ResultStore(config)
         self.supervisor = CaptureSupervisor()
         self.dispatcher = FrameDispatcher(lambda: self.pipeline_manager.polled, self._sweep)
+        self._loader = open_sessions(self.registry, config.node, parallel=self._parallel())
         self.inference = InferenceService(
             self.name,
-            open_sessions(self.registry, config.node, parallel=self._parallel()),
+            self._loader,
             self.previews,
             self.ledger,
             self.dispatcher.post,
@@ -393,6 +399,8 @@ class Node:
         self, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
     ) -> dict[str, KnownModel]:
         standing = self._standing or self.placed
+        held = plan.shares_pixels or self.inference.observers or self.config.web.listen is not None
+        self._loader.serial_ns = _SERIAL_HELD_NS if held else _SERIAL_NS
         load = self.model_manager.own
         return prepare_models(plan, load, self.registry, progress, cancel, standing=standing)
 

@@ -33,7 +33,7 @@ from edgesdk.runtime.pipeline_stages import (
     StageGraph,
     StageLatencies,
 )
-from edgesdk.runtime.request import ImageRegion, Outcome, Terms
+from edgesdk.runtime.request import MAX_GROUP, ImageRegion, Outcome, Terms
 from edgesdk.runtime.results import FrameResult, ResultStream, Sequencer
 from edgesdk.runtime.score_heads import ScoreHeads
 from edgesdk.sinks import Sink
@@ -43,9 +43,11 @@ _seldom = ThrottledLogger(logging.getLogger(__name__))
 # Where all sources wait for us, at most so many inferences run at once; more would gain little, as
 # each has several threads then.
 MAX_PARALLEL = 4
-# So many frames of a source that waits for us are on their way together: those, one that is next,
-# one that is being prepared, and one that waits.
-LOSSLESS_OPEN = MAX_PARALLEL + 3
+# Of a source that waits for us so many frames may be held in its ring: those, one that is next, one
+# that is being prepared, and one that waits.
+LOSSLESS_HELD = MAX_PARALLEL + 3
+# So many are on their way together, most of them resized already: a full batch for each lane.
+LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
 # A source that waits for us (pace=fast) has no clock that its frames could be late by.
 NO_DEADLINE_NS = 3600 * 1_000_000_000
 # Rise from frame to frame, also where another pipeline takes over the results of one before.

@@ -127,9 +127,16 @@ class Runnable(ModelRef, Protocol):
     ) -> Sequence[Any]: ...
 
 
+class SerialBatch(NamedTuple):
+    """Joins the inputs or outputs of inferences that run one after another as one batch."""
+
+    each: Sequence[Any]
+
+
 @dataclass(frozen=True, slots=True)
 class Times:
-    """Holds the nanoseconds of one request; *prepare*, *infer* and *decode* are those of its batch.
+    """Holds the nanoseconds of one request; *prepare*, *infer* and *decode* are those of its batch,
+    or its share of a :class:`SerialBatch`, the rest of which it has waited for.
 
     *wire*: what the way to another node and back took, beside the four others.
     """
@@ -207,7 +214,8 @@ class Outcome:
     *error*.
 
     *request* is None for what was no inference. *execution* says what ran it, where that was
-    another node or, without a node's name, another device of this one.
+    another node or, without a node's name, another device of this one. *batch_ns*: what the whole
+    batch took in which it ran.
     """
 
     request: Request | None = None
@@ -216,6 +224,7 @@ class Outcome:
     error: Exception | None = None
     times: Times = field(default_factory=Times)
     execution: Execution | None = None
+    batch_ns: int = 0
 
 
 class SplitRequest:

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,9 @@ import pytest
 from edgesdk.errors import BackendUnavailable, ModelError
 from edgesdk.models import load_card
 from edgesdk.models.card_draft import write_draft
+from edgesdk.runtime.failover import run_batch
 from edgesdk.runtime.model_session import BenchmarkCache, ModelLoader
-from edgesdk.runtime.request import ImageRegion
+from edgesdk.runtime.request import ImageRegion, Request
 from tests.models.conftest import build_onnx
 
 
@@ -49,6 +51,7 @@ def test_of_several_backends_the_fastest_is_kept_and_later_loaded_alone(
     again = ModelLoader(threads=1, speeds=file)
     assert again.load(card).spec.backend == "openvino"
     again.close()
+    assert BenchmarkCache(file)._known == timed._known  # a slower moment changes no later choice
 
 
 @pytest.mark.parametrize("backend", ["onnxruntime", "openvino"])
@@ -73,6 +76,23 @@ def test_inferences_that_run_at_once_give_what_each_gives_alone(
     assert found == [values(one, picture) for picture in pictures]
     alone.close()
     together.close()
+
+
+def test_frames_that_run_in_a_row_keep_their_own_values_and_share_the_time(cards: Any) -> None:
+    sessions = ModelLoader(threads=2, parallel=2)
+    sessions.serial_ns = 10**12
+    model = sessions.load(load_card(cards.cells))
+    assert (model.batches, model.max_batch) == ((1,), 8)
+    pictures = [ImageRegion(np.full((40, 40, 3), fill, np.uint8), "BGR") for fill in (10, 240, 99)]
+    alone = [_score(model, [picture]) for picture in pictures]
+    requests = [Request(0, model, [one], 0, print, (("score", 0.0),)) for one in pictures]
+    frame = weakref.ref(pictures[0][0])
+    del pictures
+    outcomes = run_batch(requests, model)
+    assert [float(one.values[0].scores[0]) for one in outcomes if one.values] == alone
+    assert 0 < sum(one.times.infer for one in outcomes) <= outcomes[0].batch_ns
+    assert frame() is None  # in a ring, its slot would be free
+    sessions.close()
 
 
 def test_preference_is_obeyed(cards: Any, tmp_path: Path) -> None:

@@ -272,6 +272,21 @@ def test_a_stream_has_a_sink_of_its_own_and_two_into_one_are_two_records(
     assert [list(r["outputs"]) for r in everything] == [["n"]] * 10
 
 
+def test_files_at_full_speed_lose_no_frame_while_a_later_stage_holds_all_that_the_ring_allows(
+    cards: Any, tmp_path: Path, records: Records
+) -> None:
+    @edge.app
+    def twice(camera: edge.Camera) -> dict[str, object]:
+        return {"quick": camera.detect(cards.cells), "slow": camera.detect(cards.slow_cells)}
+
+    with Node([twice], {"cam": SCENE.format(frames=50)}, out=tmp_path / "out.jsonl") as node:
+        assert node.wait(PATIENCE)
+    assert node.plan is not None
+    assert node.plan.shares_pixels
+    found = [(r["sequence"], r["state"]) for r in records(tmp_path / "out.jsonl")]
+    assert found == [(n, "ok") for n in range(1, 51)]
+
+
 def test_overload_drops_with_reasons_and_loses_no_count(cards: Any) -> None:
     @edge.app(deadline="2s")  # a shorter one is refused where the machine is busy
     def heavy(camera: edge.Camera) -> dict[str, object]:
