@@ -8,6 +8,7 @@ The film is from OpenCV's samples (Debian: opencv-doc). Beside this file lies wh
 
 from __future__ import annotations
 
+import random
 import sys
 from collections import Counter, defaultdict
 from itertools import combinations
@@ -26,23 +27,21 @@ from edgesdk.values import Detections
 
 colours = run_path(str(Path(__file__).parents[1] / "examples" / "identify.py"))["colours"]
 
-# From which to which column each camera sees.
-CUTS = {
-    "the views overlap": [
-        [(0, 460), (308, 768)],
-        [(0, 520), (250, 768)],
-        [(60, 430), (330, 700)],
-        [(0, 560), (200, 768)],
-        [(0, 330), (220, 550), (440, 768)],
-    ],
-    "they do not": [
-        [(0, 340), (428, 768)],
-        [(0, 300), (380, 768)],
-        [(0, 380), (460, 768)],
-        [(0, 350), (400, 768)],
-        [(0, 240), (265, 505), (530, 768)],
-    ],
-}
+
+def random_cuts(least: int, most: int) -> list[list[tuple[int, int]]]:
+    """Returns 30 ways to cut the film into two or three views, each from a column to another. They
+    reach into their neighbours by *least* to *most* columns in all."""
+    draw = random.Random(20261225).randint  # not the cuts by which the rules were chosen
+    cuts = []
+    for n in range(30):
+        edges = [draw(300, 520)] if n % 3 else [draw(240, 340), draw(480, 580)]
+        over = draw(least, most) // len(edges)
+        lefts = [draw(0, 60), *(x - over for x in edges)]
+        cuts.append(list(zip(lefts, [*(x + over for x in edges), draw(710, 768)], strict=True)))
+    return cuts
+
+
+CUTS = {"the views overlap": random_cuts(40, 130), "they do not": random_cuts(-45, -12)}
 
 
 class Observation(NamedTuple):
@@ -117,13 +116,14 @@ def play(views: list[CameraView], everywhere: bool) -> Counter[str]:
                 votes[n, track][person] += 1
                 if name is not None:
                     identity[n, track] = name
-    # Tracks in which the tracker took one for another do not count.
+    # Tracks in which the tracker took one for another do not count, nor do those under a second.
     person = {
         track: who
-        for track in identity
+        for track in votes
         for who, n in votes[track].most_common(1)
-        if who != "?" and n >= 0.7 * votes[track].total()
+        if who != "?" and n >= max(5, 0.7 * votes[track].total())
     }
+    identity = {track: identity.get(track, str(track)) for track in person}  # or it was missed
     possible, known = set(), set()
     for pair in combinations(person, 2):
         same, equal = (len({of[track] for track in pair}) == 1 for of in (person, identity))
@@ -143,7 +143,7 @@ def main() -> None:
             wrong = n["wrong"] / (n["wrong"] + n["right"])
             print(
                 f"| {name} | {'everywhere' if everywhere else 'a few times'} "
-                f"| {n['known'] / n['possible']:.0%} | {wrong:.0%} "
+                f"| {n['known'] / n['possible']:.1%} | {wrong:.0%} "
                 f"| 1 in {n['frames'] / n['looked']:.1f} |",
                 flush=True,
             )

@@ -159,10 +159,10 @@ class IdentityExchange:
 
 
 def _packed(person: Person, now_ns: int) -> _Departed:
-    camera = max((c for c in person.seen_ns if "/" not in c), key=lambda c: person.seen_ns[c])
+    last = max(person.sightings, key=lambda one: one.seen_ns)  # here: else it had been told
     embeddings = [vector.astype("<f2").tobytes() for vector in person.embeddings]
-    seconds = max(0, now_ns - person.seen_ns[camera]) / SECOND
-    return _Departed(person.name, camera, seconds, embeddings)
+    seconds = max(0, now_ns - last.seen_ns) / SECOND
+    return _Departed(person.name, last.camera, seconds, embeddings)
 
 
 def _unpacked(data: bytes) -> Any:

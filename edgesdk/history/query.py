@@ -120,8 +120,12 @@ class ResultTables:
     def _add_sightings(self) -> None:
         """Adds a table with a row for each time that somebody with an identity was in a view."""
         parts = [
+            # A young track may turn out to be somebody else: then it has been all along.
+            "SELECT camera, time, incarnation, track_id, arg_max(identity, time) OVER ("
+            "PARTITION BY camera, incarnation, track_id ORDER BY time "
+            "RANGE BETWEEN CURRENT ROW AND INTERVAL 30 SECONDS FOLLOWING) AS identity FROM ("
             f"SELECT camera, time, incarnation, unnest({_name(output)}.items, recursive := true) "
-            f"FROM {_name(app)}"
+            f"FROM {_name(app)})"
             for app, output, kind in self._found()
             if "identity VARCHAR" in kind.replace('"', "")
         ]

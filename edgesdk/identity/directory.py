@@ -1,7 +1,7 @@
 """Tells whether somebody who comes into a view was seen before, on this camera or on another.
 
-Somebody is a mean embedding, a name without meaning, and when each camera saw them last. All of it
-is in memory only, and is deleted when its time has come.
+Somebody is a name without meaning, and their latest sightings: where, when, and a mean embedding.
+All of it is in memory only, and is deleted when its time has come.
 """
 
 from __future__ import annotations
@@ -18,79 +18,83 @@ from edgesdk.identity.similarity import PersonSimilarity, Vector
 from edgesdk.identity.travel import TravelTimes
 
 SECOND = 1_000_000_000
-# A track is looked at so long after it began, and then each time when it is three times as old.
-_FIRST_LOOK_NS, _SECOND_LOOK_NS, _LATER = SECOND // 3, 3 * SECOND // 2, 3
-# Two pictures that are looked at are so far apart: who comes together is seen together.
-_APART_NS = SECOND
-# By one look people are mistaken for others: it gets an identity with the second, and after the
-# third it keeps the one that it has.
-_FIRST, _LOOKS = 2, 3
+# Looks are rationed by a token bucket: while people are in view a camera earns one in so long, and
+# saves so many for when several come one after another.
+_EARNED_NS, _SAVED = 17 * SECOND // 10, 5.0
+# A look is taken where its gain, times the looks that are saved, is so much.
+_WORTH = 0.5
+# Before this age somebody is mostly half in view.
+_FIRST_LOOK_NS = SECOND // 2
+# By one look people are mistaken for others: up to the third a track may turn out to be somebody
+# else, and after the sixth nothing more is to be learnt of it.
+_REVISED, _LOOKS = 3, 6
 # One of so many is looked for everywhere, so that new ways are learnt.
 _EXPLORED = 64
-# Of each person the latest embeddings are kept: people turn round, and the light changes.
+# Of each person the latest sightings are kept: the light changes.
 _GALLERY = 6
 # So many people are known at most.
 _MOST = 10_000
 _TOLD = 100
 
 
-def _gallery() -> deque[Vector]:
-    return deque(maxlen=_GALLERY)
+@dataclass(eq=False, slots=True)
+class PersonSighting:
+    """Records a track of *camera*, from *entered_ns* to *seen_ns*. embeddings: one for each look at
+    it, of length 1."""
+
+    camera: str
+    entered_ns: int
+    seen_ns: int
+    embeddings: list[Vector] = field(default_factory=list)
+
+    def is_beside(self, other: PersonSighting) -> bool:
+        """Returns whether both were in one view at once: then they are two people."""
+        begun = max(self.entered_ns, other.entered_ns)
+        return self.camera == other.camera and begun <= min(self.seen_ns, other.seen_ns)
 
 
 @dataclass(eq=False, slots=True)
 class Person:
-    """Records somebody who was seen. embeddings: the latest ones, each of length 1. seen_ns: when
-    each camera saw them last. told_ns: up to when other nodes know that. merged: who they turned
-    out to be."""
+    """Records somebody who was seen. told_ns: up to when other nodes know that. cameras: all that
+    may have seen them, also before the latest *sightings*."""
 
     name: str
-    embeddings: deque[Vector]
-    seen_ns: dict[str, int] = field(default_factory=dict)
+    sightings: list[PersonSighting] = field(default_factory=list)
     told_ns: int = 0
-    merged: Person | None = None
+    cameras: set[str] = field(default_factory=set)
+
+    @property
+    def embeddings(self) -> list[Vector]:
+        """Returns the mean embedding of each sighting, of length 1."""
+        return [unit(np.mean(one.embeddings, axis=0)) for one in self.sightings]
 
     @property
     def last_ns(self) -> int:
         """Returns when they were seen last."""
-        return max(self.seen_ns.values(), default=1 << 62)
+        return max(one.seen_ns for one in self.sightings)
 
     @property
     def is_explored(self) -> bool:
         """Returns whether they are looked for everywhere, so that new ways are learnt."""
         return int(self.name, 16) % _EXPLORED == 0
 
-    def saw(self, camera: str, now_ns: int) -> None:
-        """Notes that *camera* sees them."""
-        self.seen_ns[camera] = max(now_ns, self.seen_ns.get(camera, 0))
-
-    def ways(self, entered_ns: int) -> Iterator[tuple[str, float]]:
-        """Yields the cameras that saw them last, and how many seconds before *entered_ns*."""
-        last = self.last_ns
-        for camera, seen_ns in self.seen_ns.items():
-            if seen_ns > last - SECOND:
-                yield camera, max(0, entered_ns - seen_ns) / SECOND
-
 
 @dataclass(eq=False, slots=True)
 class _Track:
-    """Follows a track. look_ns: its age at which it is looked at next. is_due: whether that is now.
-    recent: the sum of its embeddings since the last time."""
+    """Follows a track. due_ns: the times of the frames in which it is looked at; their embeddings
+    come later. recent: the sum of those since the last look."""
 
-    entered_ns: int
-    seen_ns: int = 0
-    look_ns: int = _FIRST_LOOK_NS
-    looks: int = 0
-    is_due: bool = False
+    sighting: PersonSighting
+    due_ns: list[int] = field(default_factory=list)
     recent: Vector | float = 0.0
-    embeddings: deque[Vector] = field(default_factory=_gallery)
     person: Person | None = None
 
-    def who(self) -> Person | None:
-        """Returns whom it shows, as far as anybody knows."""
-        while self.person is not None and self.person.merged is not None:
-            self.person = self.person.merged
-        return self.person
+    def gain(self, now_ns: int) -> float:
+        """Returns what one more look would tell: 1 for the first, little right after another."""
+        if now_ns - self.sighting.entered_ns < _FIRST_LOOK_NS:
+            return 0.0
+        since_ns = now_ns - self.due_ns[-1] if self.due_ns else SECOND
+        return min(1.0, since_ns / SECOND) / (1 + len(self.due_ns)) ** 2
 
 
 class IdentityDirectory:
@@ -128,7 +132,7 @@ class IdentityDirectory:
         found = [
             person
             for person in self.people.values()
-            if person.told_ns < person.last_ns < now_ns - SECOND and person.embeddings
+            if person.told_ns < person.last_ns < now_ns - SECOND
         ][:_TOLD]
         for person in found:
             person.told_ns = person.last_ns
@@ -136,49 +140,49 @@ class IdentityDirectory:
 
     def meet(self, name: str, embeddings: Sequence[Vector], camera: str, seen_ns: int) -> None:
         """Remembers whom *camera*, of another node, has seen last at *seen_ns*."""
-        person = self.people.get(name)
-        if person is None:
-            person = Person(name, _gallery())
-            self.add(person)
-        person.embeddings.extend(embeddings)
-        person.saw(camera, seen_ns)
-        person.told_ns = person.last_ns
+        if len({one.shape for one in embeddings}) == 1:
+            person = self.add(name, PersonSighting(camera, seen_ns, seen_ns, list(embeddings)))
+            person.told_ns = person.last_ns
 
-    def find(
-        self, camera: str, entered_ns: int, vector: Vector, but: Person | None
-    ) -> Person | None:
-        """Returns who came into the view of *camera* at *entered_ns* and looks like *vector*;
-        None if nobody is known who may be that. Learns how they came."""
-        possible = [
-            person
-            for person in self.people.values()
-            if person is not but and self._possible(person, camera, entered_ns)
-        ]
+    def find(self, sighting: PersonSighting) -> Person | None:
+        """Returns whose other sightings look most like *sighting*; None if nobody is known who may
+        be that. Learns how they came."""
+        vector = np.mean(sighting.embeddings, axis=0)
         found, least = None, self.similarity.least
-        for person in possible:
-            similarity = self.similarity.of(vector, person.embeddings)
-            if similarity >= least:
-                found, least = person, similarity
-        if found is not None:
-            for origin, seconds in found.ways(entered_ns):
-                self.travel.observe(origin, camera, seconds)
-                if "/" in origin:
-                    self.arrived.append((origin, camera, seconds))
+        for person in self.people.values():
+            others = [one for one in person.sightings if one is not sighting]
+            if not others or any(map(sighting.is_beside, others)):
+                continue
+            expected = (self.travel.expects(*way) for way in _ways(others, sighting))
+            if self.everywhere or person.is_explored or any(expected):
+                looks = [look for one in others for look in one.embeddings]
+                similarity = self.similarity.of(vector, looks)
+                if similarity >= least:
+                    found, least = person, similarity
+        if found is not None and sighting not in found.sightings:
+            for way in _ways(found.sightings, sighting):
+                self.travel.observe(*way)
+                if "/" in way[0]:
+                    self.arrived.append(way)
         return found
 
-    def add(self, person: Person) -> None:
-        """Remembers somebody new; in a crowd of ten thousand the one seen longest ago goes."""
-        if len(self.people) >= _MOST:
+    def add(self, name: str, sighting: PersonSighting) -> Person:
+        """Returns the person called *name*, who may be new, with *sighting* added. In a crowd of
+        ten thousand the one seen longest ago goes."""
+        if name not in self.people and len(self.people) >= _MOST:
             del self.people[min(self.people.values(), key=lambda one: one.last_ns).name]
-        self.people[person.name] = person
+        person = self.people.setdefault(name, Person(name))
+        if len(person.sightings) >= _GALLERY:
+            person.sightings.remove(min(person.sightings, key=lambda one: one.seen_ns))
+        person.sightings.append(sighting)
+        person.cameras.add(sighting.camera)
+        return person
 
-    def merge(self, person: Person, into: Person) -> None:
-        """Notes that two are one: two cameras began to see them at once."""
-        into.embeddings.extend(person.embeddings)
-        for camera, seen_ns in person.seen_ns.items():
-            into.saw(camera, seen_ns)
-        person.merged = into
-        self.people.pop(person.name, None)
+    def remove(self, person: Person, sighting: PersonSighting) -> None:
+        """Takes from *person* a sighting that turned out to be somebody else's."""
+        person.sightings = [one for one in person.sightings if one is not sighting]
+        if not person.sightings:
+            self.people.pop(person.name, None)
 
     def forget(self, now_ns: int) -> None:
         """Deletes everybody who was seen too long ago, and what their tracks looked like."""
@@ -188,15 +192,15 @@ class IdentityDirectory:
             if person.last_ns + self.memory_ns < now_ns:
                 del self.people[person.name]
 
-    def _possible(self, person: Person, camera: str, entered_ns: int) -> bool:
-        if person.seen_ns.get(camera, 0) >= entered_ns:
-            return False  # was there, beside who came
-        if self.everywhere or person.is_explored:
-            return True
-        return any(
-            self.travel.expects(origin, camera, seconds)
-            for origin, seconds in person.ways(entered_ns)
-        )
+
+def _ways(
+    before: Sequence[PersonSighting], sighting: PersonSighting
+) -> Iterator[tuple[str, str, float]]:
+    """Yields the cameras that saw somebody last, that of *sighting*, and the seconds between."""
+    last_ns = max(one.seen_ns for one in before)
+    for one in before:
+        if one.seen_ns > last_ns - SECOND:
+            yield one.camera, sighting.camera, max(0, sighting.entered_ns - one.seen_ns) / SECOND
 
 
 class CameraIdentities:
@@ -206,7 +210,7 @@ class CameraIdentities:
     """
 
     def __init__(self, camera: str, directory: IdentityDirectory) -> None:
-        self._looked_ns = 0
+        self._saved, self._frame_ns = 1.0, 0
         self._camera = camera
         self._directory = directory
         self._tracks: dict[int, _Track] = {}
@@ -214,34 +218,32 @@ class CameraIdentities:
 
     def forget(self, before_ns: int) -> None:
         """Deletes the tracks that were not seen since *before_ns*."""
-        for number in [n for n, track in self._tracks.items() if track.seen_ns < before_ns]:
-            del self._tracks[number]
+        self._tracks = {n: t for n, t in self._tracks.items() if t.sighting.seen_ns >= before_ns}
 
     def due(self, tracks: Sequence[int], now_ns: int) -> list[int]:
         """Returns the positions of those of *tracks*, all that are in view now, whose embeddings
         are wanted."""
         self._directory.forget(now_ns)
-        known = [self._tracks.setdefault(number, _Track(now_ns)) for number in tracks]
-        for track in known:
-            track.seen_ns = now_ns
-        found = self._next_looks(known, now_ns)
-        return list(range(len(known))) if self._directory.everywhere else found
+        for number in tracks:
+            if number not in self._tracks:
+                self._tracks[number] = _Track(PersonSighting(self._camera, now_ns, now_ns))
+            self._tracks[number].sighting.seen_ns = now_ns
+        found = self._next_looks([self._tracks[number] for number in tracks], now_ns)
+        return list(range(len(tracks))) if self._directory.everywhere else found
 
-    def _next_looks(self, known: Sequence[_Track], now_ns: int) -> list[int]:
-        waits = all(now_ns < track.entered_ns + track.look_ns for track in known)
-        if waits or now_ns < self._looked_ns + _APART_NS:
+    def _next_looks(self, tracks: Sequence[_Track], now_ns: int) -> list[int]:
+        earned = min(1.0, max(0, now_ns - self._frame_ns) / _EARNED_NS)
+        self._frame_ns = now_ns
+        if tracks or self._saved < 1:  # whoever comes into an empty view is looked at
+            self._saved = min(_SAVED, self._saved + earned)
+        young = {at: track for at, track in enumerate(tracks) if len(track.due_ns) < _LOOKS}
+        gain = sum(track.gain(now_ns) for track in young.values())
+        if self._saved < 1 or gain * self._saved < _WORTH:
             return []
-        self._looked_ns = now_ns
-        # Who would be soon is looked at now: it costs no further frame.
-        found = []
-        for at, track in enumerate(known):
-            age = now_ns - track.entered_ns
-            if 2 * age >= track.look_ns:
-                track.look_ns = max(_SECOND_LOOK_NS, _LATER * age)
-                track.looks += 1
-                track.is_due = True
-                found.append(at)
-        return found
+        self._saved -= 1
+        for track in young.values():  # all of them: it costs no further frame
+            track.due_ns.append(now_ns)
+        return list(young)
 
     def identify(
         self, tracks: Sequence[int], embeddings: Mapping[int, Vector], now_ns: int
@@ -253,46 +255,33 @@ class CameraIdentities:
         for number, vector in embeddings.items():
             track = self._tracks.get(number)
             if track is not None:
-                self._look(number, track, unit(vector))
-        found: list[str | None] = []
-        for number in tracks:
-            person = self._tracks[number].who() if number in self._tracks else None
-            if person is not None:
-                person.saw(self._camera, now_ns)
-            found.append(None if person is None else person.name)
-        return found
+                self._look(number, track, unit(vector), now_ns)
+        people = [self._tracks[n].person if n in self._tracks else None for n in tracks]
+        return [None if person is None else person.name for person in people]
 
-    def _look(self, number: int, track: _Track, vector: Vector) -> None:
-        """Notes what *track* looks like, and decides whom it shows while that is young."""
+    def _look(self, number: int, track: _Track, vector: Vector, now_ns: int) -> None:
+        """Notes what *track* looks like, and decides whom it shows while that is open."""
         track.recent = track.recent + vector
-        if not track.is_due:
+        if now_ns not in track.due_ns:
             return
-        self._directory.similarity.learn(vector, track.embeddings)
-        vector = unit(track.recent)
-        track.embeddings.append(vector)
-        track.is_due, track.recent = False, 0.0
-        if _FIRST <= track.looks <= _LOOKS:
-            self._decide(number, track)
-        person = track.who()
-        if person is not None:
-            person.embeddings.append(vector)
+        looks = track.sighting.embeddings
+        self._directory.similarity.learn(vector, looks)
+        looks.append(unit(track.recent))
+        track.recent = 0.0
+        if track.person is None or len(looks) <= _REVISED or len(track.person.sightings) == 1:
+            self._decide(number, track, now_ns)
 
-    def _decide(self, number: int, track: _Track) -> None:
+    def _decide(self, number: int, track: _Track, now_ns: int) -> None:
         """Gives *track* the person whom it shows; a new one where nobody is like it."""
-        own = track.who()
+        own, sighting = track.person, track.sighting
+        found = self._directory.find(sighting)
+        if own is not None:
+            if found is own or (found is None and sighting in own.sightings[:1]):
+                return
+            self._directory.remove(own, sighting)
         # Equal in every run over the same pictures, and of no meaning.
-        text = f"{self._camera} {number} {track.entered_ns}".encode()
-        name = hashlib.blake2b(text, digest_size=5).hexdigest()
-        if own is not None and own.name != name:
-            return  # known from before
-        looks = unit(np.mean(track.embeddings, axis=0))
-        person = self._directory.find(self._camera, track.entered_ns, looks, own)
-        if person is not None and own is not None:
-            self._directory.merge(own, person)
-        elif person is None and own is None:
-            person = Person(name, _gallery())
-            self._directory.add(person)
-        track.person = person or own
+        new = hashlib.blake2b(f"{self._camera} {number} {now_ns}".encode(), digest_size=5)
+        track.person = self._directory.add(found.name if found else new.hexdigest(), sighting)
 
 
 def unit(vector: Vector) -> Vector:

@@ -77,7 +77,7 @@ class NodeIdentities:
         return [
             person
             for person in self.directories[key].departed(now_ns)
-            if self._private.isdisjoint(person.seen_ns)
+            if self._private.isdisjoint(person.cameras)
         ]
 
     def close(self) -> None:

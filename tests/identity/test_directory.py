@@ -162,12 +162,23 @@ def test_embeddings_are_deleted_in_time_also_where_no_frame_comes_any_more() -> 
     assert door._tracks == {}
 
 
-def test_nobody_has_an_identity_before_the_second_look_at_them() -> None:
-    view = CameraIdentities("door", IdentityDirectory(TravelTimes(), MEMORY_NS))
-    walkers, looks = Walkers(1), 0
-    for step in range(20):
-        due = view.due([7], step * FRAME_NS)
-        looks += len(due)
-        (identity,) = view.identify([7], {7: walkers.picture(0)} if due else {}, step * FRAME_NS)
-        assert (identity is not None) == (looks >= 2)
-    assert looks >= 2
+def test_who_is_in_view_for_a_second_is_known_again() -> None:
+    directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
+    (before,) = see(view("door", directory), {1: RED}, 0, 1)
+    assert before is not None
+    assert see(view("yard", directory), {1: RED}, 5, 6) == [before]
+
+
+def test_of_two_who_come_together_only_one_is_who_was_seen_before() -> None:
+    directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
+    (before,) = see(view("door", directory), {1: RED}, 0, 3)
+    assert see(view("yard", directory), {1: RED, 2: RED}, 5, 9).count(before) == 1
+
+
+def test_a_first_look_that_misled_is_put_right_and_leaves_no_trace() -> None:
+    directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
+    red, blue = see(view("door", directory), {1: RED, 2: BLUE}, 0, 3)
+    yard = view("yard", directory)
+    assert see(yard, {1: RED}, 5, 6) == [red]
+    assert see(yard, {1: BLUE}, 6, 20) == [blue]
+    assert [one.camera for one in directory.people[red].sightings] == ["door"]

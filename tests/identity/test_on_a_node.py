@@ -1,6 +1,7 @@
 """One wide film, cut into two views: who walks from one into the other keeps their identity."""
 
 import json
+import re
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
@@ -108,3 +109,14 @@ def test_an_embedder_that_is_none_is_told_where_it_was_written() -> None:
 
     with pytest.raises(GraphError, match=r"test_on_a_node.py:\d+: identify\(embedder=3\)"):
         wrong.build("door")
+
+
+def test_a_track_that_was_first_taken_for_somebody_else_is_no_sighting_of_them(
+    results: Path, tmp_path: Path
+) -> None:
+    mistaken = tmp_path / "mistaken.jsonl"
+    text, changed = re.subn(r'"identity":"\w+"', '"identity":"else"', results.read_text(), count=1)
+    assert changed
+    mistaken.write_text(text)
+    every = "SELECT * FROM sightings ORDER BY ALL"
+    assert ResultTables([mistaken]).query(every).rows == ResultTables([results]).query(every).rows
