@@ -36,6 +36,8 @@ GARBAGE_PACKETS = 600
 # All that H.264's decoder says, and only in its log, where a whole picture is missing before this
 # one. Streams whose numbers have gaps though their times have none are meant to be so.
 _MISSING = "Frame num gap"
+# Its errors. Pictures that are built on the damaged one and shown before it are not marked.
+_ERRORS = ("Missing reference picture", "reference picture missing", "error while decoding MB")
 # What it says of packets that were lost over UDP: H.265's decoder does not miss them.
 _LOST = "RTP: missed"
 # Decoders that tell of damage only where errors are to be raised; the others mark the frame.
@@ -251,9 +253,9 @@ class FFmpegReader:
             return []
         try:
             longer = self._by_index or bool(step and self._step and step > 1.5 * self._step)
-            with _listening(longer and self._codec == "h264") as log:
+            with _listening(self._codec == "h264", errors_only=not longer) as log:
                 frames = self._decoder.decode(packet)
-            if any(line.startswith(_MISSING) for *_, line in log):
+            if any(line.startswith((_MISSING, *_ERRORS)) for *_, line in log):
                 self._note_damage()
             elif packet.is_keyframe and self._codec == "vp9":  # whose decoder marks none
                 self._damaged_since = None
@@ -337,14 +339,15 @@ class FFmpegReader:
 
 
 @contextlib.contextmanager
-def _listening(wanted: bool) -> Iterator[list[tuple[int, str, str]]]:
+def _listening(wanted: bool, *, errors_only: bool = False) -> Iterator[list[tuple[int, str, str]]]:
     """Gives what FFmpeg's log says meanwhile, if that is *wanted*."""
     import av
 
     if not wanted:
         yield []
         return
-    av.logging.set_level(av.logging.DEBUG)
+    av.logging.set_skip_repeated(False)
+    av.logging.set_level(av.logging.ERROR if errors_only else av.logging.DEBUG)
     try:
         with av.logging.Capture(local=False) as log:
             yield log
@@ -471,7 +474,7 @@ def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
     """Returns the address at which a login that was refused may succeed: FFmpeg forgets it at a
     redirect, and does not know all ways of logging in. None if the login is wrong."""
     refused = [found[1] for line in log if (found := _FAILED.match(line))]
-    if refused[-1:] != ["401"] or "@" not in tried:
+    if refused[-1:] not in (["401"], ["403"]) or "@" not in tried:
         return None
     home, moved = split_url(tried), split_url(_redirected(log) or tried)
     if moved.hostname != home.hostname:
@@ -480,6 +483,8 @@ def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
         login = home.netloc.rpartition("@")[0]
         return moved._replace(netloc=f"{login}@{moved.netloc}").geturl()
     asked = _CHALLENGE.findall("".join(line for line in log if line.startswith("CSeq:")))
+    if asked and refused[-1] == "403":  # the login was offered
+        return None
     digests = [one for one in asked if one.lower().startswith("digest")]
     if len(asked) == 1 and _ANSWERED.match(asked[0]):
         return None

@@ -453,7 +453,9 @@ class HttpReader:
                 header = read_header(data)
                 self._source.refuse_bomb(header.width, header.height)
                 qp = header.qp
-            frames = self._decoder.decode(av.Packet(data))
+            packet = av.Packet(data)
+            packet.is_keyframe = True  # else a PNG is added to the one before
+            frames = self._decoder.decode(packet)
             if frames and (codec != "mjpeg" or self._jpegs.is_whole(data)):
                 self._garbage = 0
                 return frames[-1], qp

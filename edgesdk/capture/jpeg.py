@@ -20,6 +20,8 @@ _SEGMENTS_MAX = 256
 _BEGIN, _END = b"\xff\xd8\xff", b"\xff\xd9"
 _BOUNDARY_MAX = 256
 _BOUNDARY_LINE = re.compile(rb"\n--[\x20-\x7e]{1,200}\r?\n")
+_NEXT_PART = re.compile(_END + rb"\s{0,4}--[\x20-\x7e]{1,200}\r?\n")
+_NEWEST_BYTES = 1 << 17
 _HEADER_MAX = 1024
 # Some encoders fill up what lies before the end mark.
 _FILLED_MAX = 32
@@ -197,7 +199,8 @@ class JpegSplitter:
         yet."""
         buffer, length = self._buffer, self._length
         if 4 < length <= self._max:
-            if len(buffer) < length:
+            # One that is too long would hold back the pictures behind this one.
+            if len(buffer) < length and not _NEXT_PART.search(buffer[-_NEWEST_BYTES:]):
                 return 0
             if buffer[length - 2 : length] == _END:
                 return length

@@ -45,7 +45,8 @@ class CameraLogin(httpx.Auth):
             if response.status_code != 401 or not challenge:
                 return
             with contextlib.suppress(StopIteration, httpx.ProtocolError, NotImplementedError):
-                told = httpx.Response(401, headers={"WWW-Authenticate": challenge}, request=request)
+                headers = {b"WWW-Authenticate": challenge.encode()}  # a realm may have umlauts
+                told = httpx.Response(401, headers=headers, request=request)
                 response = yield flow.send(told)
             if response.status_code != 401 or "stale=true" not in challenges(response).lower():
                 return
@@ -159,7 +160,7 @@ class RtspLogin(threading.Thread):
         pairs = [
             (name.strip(), value.strip()) for name, _, value in (x.partition(":") for x in lines)
         ]
-        response = httpx.Response(401, headers=pairs)
+        response = httpx.Response(401, headers=httpx.Headers(pairs, encoding="utf-8"))
         with contextlib.suppress(StopIteration):
             return self._signed(self._exchange.send(response))
         if self._login.basic or "basic" not in challenges(response).lower():

@@ -275,12 +275,13 @@ class Publisher:
         self._writer = None
 
     def abandon(self) -> None:
-        """Removes the ring, as when the agent is gone."""
+        """Removes the ring, as when the agent is gone; not that of a file which the next worker
+        has to go on with."""
         if self.recorder is not None:
             self.recorder.close()
         if self._writer is not None:
             with contextlib.suppress(RingError):
-                self._writer.close(unlink=True)
+                self._writer.close(unlink=self._source.live or self._control.is_dismissed())
             self._writer = None
 
 
@@ -443,7 +444,8 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
         while True:
             control.progress()
             reader = publisher.open(control.sleep)
-            control.describe(reader)
+            damaged = control.status.damaged  # in the rounds before
+            control.describe(reader, damaged)
             media, last = MediaTime(), None
             for picture in reader:
                 if source.kind is not Kind.RECORDING:  # which knows when its pictures were taken
@@ -455,8 +457,8 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
                 else:
                     control.check()
                     control.progress()
-                control.describe(reader)
-            control.describe(reader)
+                control.describe(reader, damaged)
+            control.describe(reader, damaged)
             reader.close()
             if not source.loop or last is None:
                 break

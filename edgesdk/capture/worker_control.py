@@ -47,7 +47,7 @@ class WorkerControl(threading.Thread):
         self._changed = threading.Condition()
         self._status = CameraStatus(pid=os.getpid())
         self._acknowledged = 0
-        self._stopped = False
+        self._stopped = self._dismissed = False
         # While True the worker itself waits (for its pace, a reader, the next try): no stall.
         self._idle = False
         self._progress_ns = time.monotonic_ns()
@@ -118,6 +118,13 @@ class WorkerControl(threading.Thread):
             self._stopped = True
             self._changed.notify_all()
 
+    def is_dismissed(self) -> bool:
+        """Returns whether the agent has ordered the stop or is gone, so that no worker follows.
+        Waits a moment, since a signal may have been meant for the agent too."""
+        hung_up = select.poll()
+        hung_up.register(self._orders, select.POLLHUP)
+        return self._dismissed or bool(hung_up.poll(1000 * STOP_GRACE / 3))
+
     def run(self) -> None:
         poll = select.poll()
         poll.register(self._orders, select.POLLIN)
@@ -151,6 +158,7 @@ class WorkerControl(threading.Thread):
         for line in lines:
             word, _, value = line.partition(b" ")
             if word == b"stop":
+                self._dismissed = True
                 self.stop()
             elif word == b"ack":
                 with self._changed:

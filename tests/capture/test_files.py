@@ -301,7 +301,16 @@ def test_a_damaged_picture_and_those_built_on_it_are_left_out_and_counted(
     tmp_path: Path,
 ) -> None:
     whole = make_video(tmp_path / "whole.mkv", codec, options=options, frames=30)
-    path = tmp_path / "cut.mkv"
+    path = with_a_cut_packet(whole, cut, left)
+    images, reader = decode(str(path))
+    until = 15 if codec == "mjpeg" else 20
+    assert [read_index(image) for image in images] == [*range(cut), *range(until, 30)]
+    assert reader.damaged == until - cut - (not left)
+    assert "damaged pictures were left out" in reader.note
+
+
+def with_a_cut_packet(whole: Path, cut: int, left: float) -> Path:
+    path = whole.parent / "cut.mkv"
     with av.open(str(whole)) as source, av.open(str(path), "w") as target:
         stream = target.add_stream_from_template(source.streams.video[0])
         for number, packet in enumerate(source.demux(video=0)):
@@ -313,11 +322,26 @@ def test_a_damaged_picture_and_those_built_on_it_are_left_out_and_counted(
             copy.pts, copy.dts, copy.time_base = packet.pts, packet.dts, packet.time_base
             copy.is_keyframe, copy.stream = packet.is_keyframe, stream
             target.mux(copy)
-    images, reader = decode(str(path))
-    until = 15 if codec == "mjpeg" else 20
-    assert [read_index(image) for image in images] == [*range(cut), *range(until, 30)]
-    assert reader.damaged == until - cut - (not left)
-    assert "damaged pictures were left out" in reader.note
+    return path
+
+
+def test_pictures_that_are_built_on_a_damaged_one_and_shown_before_it_are_left_out(
+    make_video: Callable[..., Path], tmp_path: Path
+) -> None:
+    options = {"x264-params": "keyint=20:scenecut=0:bframes=3:b-adapt=0"}
+    whole = make_video(tmp_path / "whole.mkv", "libx264", options=options, frames=30)
+    images, _ = decode(str(with_a_cut_packet(whole, 5, 0.5)))  # picture 8: 5 to 7 need it
+    shown = [read_index(image) for image in images]
+    assert [index for index in shown if index > 4] == list(range(20, 30))
+
+
+def test_damage_in_a_looped_file_adds_up(
+    make_video: Callable[..., Path], cameras: Cameras, tmp_path: Path
+) -> None:
+    whole = make_video(tmp_path / "whole.mkv", "mjpeg", options={}, frames=10)
+    name = cameras.add(f"{with_a_cut_packet(whole, 4, 0.5)}?pace=fast&loop=1")
+    cameras.read(name, count=27)
+    wait_for(lambda: cameras.supervisor.status(name).damaged >= 3)
 
 
 def test_a_video_on_its_side_is_turned(make_video: Callable[..., Path], tmp_path: Path) -> None:

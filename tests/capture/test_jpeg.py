@@ -116,3 +116,9 @@ def test_what_a_camera_appends_to_each_of_its_pictures_is_no_damage() -> None:
     picture, jpegs = jpeg(320, 240), JpegCheck(100_000)
     filled = picture[:-2] + b"Z" * 608 + picture[-2:]
     assert [jpegs.is_whole(filled) for _ in range(9)] == [False, False] + 7 * [True]
+
+
+def test_a_length_that_is_far_too_long_holds_no_picture_back() -> None:
+    data = cv2.imencode(".jpg", np.zeros((16, 16, 3), np.uint8))[1].tobytes()
+    part = b"\r\n--b\r\nContent-Length: 100000\r\n\r\n" + data
+    assert list(JpegSplitter(1 << 20).feed(2 * part)) == [data, data]

@@ -157,6 +157,17 @@ def test_a_snapshot_may_be_another_kind_of_picture_and_is_damaged_where_it_is_cu
     assert reader.damaged == 2
 
 
+def test_a_png_owes_nothing_to_the_one_before() -> None:
+    data = cv2.imencode(".png", np.full((120, 160, 3), 90, np.uint8))[1].tobytes()
+    slot = np.zeros(1 << 17, np.uint8)
+    with camera(lambda connection, *_: connection.sendall(OK + b"\r\n" + data)) as place:
+        reader = open_reader(parse_source(f"http://{place}/?edge.interval=10ms"), time.sleep)
+        for picture in itertools.islice(reader, 3):
+            picture.write(slot, 480)
+            assert set(slot[: 120 * 480]) == {90}
+        reader.close()
+
+
 @pytest.mark.parametrize(("form", "kind"), [("mpegts", "application/octet-stream"), ("flv", "")])
 def test_video_is_shown_though_its_headers_do_not_say_that_it_is(
     form: str, kind: str, make_video: Callable[..., Path], tmp_path: Path
@@ -211,7 +222,7 @@ def has_digest(request: bytes, nonce: str) -> bool:
     """Checks an answer by RFC 7616, in the algorithm that it names."""
     line = next((x for x in request.decode().split("\r\n") if "Digest " in x), "")
     said = {k: q or b for k, q, b in re.findall(r'(\w+)=(?:"([^"]*)"|([^\s,]+))', line)}
-    if said.get("nonce") != nonce:
+    if said.get("nonce") != nonce or said["realm"] not in ("cam", "Kamera Tür"):
         return False
     name = said["algorithm"].upper()
 
@@ -219,7 +230,7 @@ def has_digest(request: bytes, nonce: str) -> bool:
         new = hashlib.sha256 if "SHA-256" in name else hashlib.md5
         return new(":".join(parts).encode()).hexdigest()
 
-    secret = digest(USER, "cam", PASSWORD)
+    secret = digest(USER, said["realm"], PASSWORD)
     if name.endswith("-SESS"):
         secret = digest(secret, nonce, said["cnonce"])
     asked = digest(*request.decode().split()[:2])
@@ -235,6 +246,7 @@ LOGINS: dict[str, tuple[str, list[str]]] = {
     "Basic": ("basic", ['Basic realm="cam"']),
     "Basic without a realm": ("basic", ["basic"]),
     "Digest": ("digest", [DIGEST]),
+    "Digest in German": ("digest", ['Digest realm="Kamera Tür", nonce="abc"']),
     "Digest of 1999": ("digest", ['Digest realm="cam", nonce="abc"']),
     "Digest in small letters": ("digest", ["digest realm=cam,nonce=abc,qop=auth"]),
     "Digest with SHA-256": ("digest", [f'{DIGEST}, algorithm="SHA-256"']),

@@ -218,6 +218,7 @@ def test_a_refusal_is_told_in_the_cameras_own_words(status: str, said: str) -> N
 
 LOGINS = {
     "no scheme": [],
+    "403": [],
     "Basic without a realm": ["Basic"],
     "a Digest that it does not mean, and Basic": [DIGEST, 'Basic realm="cam"'],
     "a newer one, likewise": [f"{DIGEST}, algorithm=SHA-256", 'Basic realm="cam"'],
@@ -243,7 +244,8 @@ def test_a_right_password_opens_a_camera_that_asks_with(
                 if is_right(request) or request[:1] == b"$":
                     real.sendall(request)
                 else:
-                    answer(connection, *LOGINS[kind], request=request)
+                    status = "403 Forbidden" if kind == "403" else "401 Unauthorized"
+                    answer(connection, *LOGINS[kind], status=status, request=request)
                 request = connection.recv(4096)
 
     def redirect(connection: socket.socket, request: bytes, _: int) -> None:

@@ -69,8 +69,9 @@ def test_a_dead_worker_is_replaced_and_costs_no_other_camera_a_frame(
     assert sequences == list(range(sequences[0], sequences[0] + len(sequences)))
 
 
+@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGTERM])
 def test_a_fast_file_goes_on_behind_the_frame_at_which_its_worker_died(
-    videos: dict[str, Path], cameras: Cameras
+    blow: int, videos: dict[str, Path], cameras: Cameras
 ) -> None:
     name = cameras.add(f"{videos['h264']}?pace=fast")
     killed = []
@@ -78,7 +79,7 @@ def test_a_fast_file_goes_on_behind_the_frame_at_which_its_worker_died(
     def visit(frame: Frame) -> tuple[int, int]:
         if frame.sequence == 15:
             killed.append(cameras.supervisor.status(name).pid)
-            os.kill(killed[0], signal.SIGKILL)
+            os.kill(killed[0], blow)
         return index_of(frame), frame.sequence
 
     seen = cameras.read(name, visit=visit)
