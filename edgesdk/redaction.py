@@ -41,7 +41,7 @@ _SENSITIVE_KEY = (
     r"(?:pass|pwd|psw|passwd|secret|token|api[-_]?key|access[-_]?key|signature|credential)"
 )
 _USER_KEY = r"(?:user(?:name|[-_]?id|[-_]?pw)?|usr|login(?:use|pas)?|auth(?:basic)?)"
-_SHORT_KEY = r"(?:key|sig|pw|sid|jwt|j?session(?:id)?)"
+_SHORT_KEY = r"(?:key|sig|pw|sid|jwt|j?session(?:id)?|[up](?==[^&;#\s]{4}))"
 _QUOTED_OR_BARE = r"(?:\"[^\"]*\"|'[^']*'|[^\s&;,\"'<>]+(?<!:))"
 _ASSIGNMENT = re.compile(
     rf"(?P<key>{_SENSITIVE_KEY}[\w.-]*=|(?:\b|(?<=_)){_USER_KEY}=|[?&]{_SHORT_KEY}=)"
@@ -60,6 +60,8 @@ _SCHEME_TOKEN = re.compile(r"(?P<key>\b(?:basic|bearer)\s+)[A-Za-z0-9+/=_.~-]{8,
 
 _PATH_TOKEN = re.compile(
     r"(?<!/)/(?=[^/?#]*[0-9])(?=[^/?#]*[A-Za-z])[A-Za-z0-9_~-]{16,}(?=[/?#]|$)"
+    # Those of Home Assistant, Discord and Telegram, however short or plain.
+    r"|(?:(?<=[^/]/webhook)|(?<=[^/]/webhooks))/[^?#]+|(?<!/)/bot\d+:[^/?#]+"
 )
 # Where cameras want them in the path: /0/admin:secret/main, and the one word that opens a stream.
 _PATH_LOGIN = re.compile(r"(?<=/)[^/:@]+:[^/@]+(?=/)")

@@ -122,3 +122,11 @@ def test_blanks_and_quotation_marks_in_a_password_show_nothing_of_it(password):
     assert redact_url(url) == "rtsp://***@host/live"
     assert redact_url(url.removeprefix("rtsp://")) == "***@host/live"
     assert redact(f"admin and {password} are wrong", credentials(url)) == "*** and *** are wrong"
+
+
+@pytest.mark.parametrize(
+    "path", ["api/webhook/hush", "api/webhooks/1/hush", "bot12:hush/send", "shot?u=a&p=hush"]
+)
+def test_a_secret_that_is_a_plain_word_is_known_by_its_place(path: str) -> None:
+    assert "hush" not in redact_url(f"http://host/{path}")
+    assert redact_url("http://webhook/shot?p=1") == "http://webhook/shot?p=1"
