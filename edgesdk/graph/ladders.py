@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
@@ -20,6 +21,9 @@ from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedOperat
 from edgesdk.graph.streams import Camera, DetectionStream, Stream
 
 log = logging.getLogger(__name__)
+
+JITTER = 0.3
+"""By this share the time between frames may differ from that at which a ladder was measured."""
 
 
 class MeasuredRung(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,13 +64,16 @@ class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
 class Ladder(msgspec.Struct, frozen=True, kw_only=True):
     """Lists the ways to do an inference on one camera, the best first, measured on *pictures* in
     which the best one found *things*. learnt_from: the camera whose ladder it was, where these
-    pictures only confirmed it."""
+    pictures only confirmed it. interval_ns: from one of them to the next. head: the digest of the
+    score head that the best one had."""
 
     rungs: tuple[MeasuredRung, ...]
     pictures: int
     things: int
     scene: SceneSummary | None = None
     learnt_from: str = ""
+    interval_ns: int = 0
+    head: str = ""
 
 
 def with_model(plan: ExecutionPlan, index: int, card: Card) -> PlannedOperator:
@@ -102,7 +109,8 @@ def add_ladders(
             own = [p for p in found if p.camera == operator.camera and name in p.applications]
             floor = max(floor, 1.0 if app.exact else app.accuracy ** (1 / len(own)))
         rungs: list[PlannedRung] = []
-        for number, rung in enumerate(ladders[operator.camera, operator.id].rungs):
+        ladder = ladders[operator.camera, operator.id]
+        for number, rung in enumerate(ladder.rungs):
             if rung.accuracy < floor:
                 continue
             at = operator.index
@@ -116,7 +124,9 @@ def add_ladders(
                 at = next(same, len(operators))
                 if at == len(operators):
                     operators.append(replace(other, index=at))
-            rungs.append(PlannedRung(number, at, rung.frames, rung.accuracy, rung.work_ms * 1e6))
+            age_ns = (1 / rung.frames - 1 + JITTER) * ladder.interval_ns or math.inf
+            work_ns = rung.work_ms * 1e6
+            rungs.append(PlannedRung(number, at, rung.frames, rung.accuracy, work_ns, age_ns))
         if len(rungs) > 1:
             weight = sum(plan.applications[name].weight for name in operator.applications)
             planned[operator.index] = PlannedLadder(tuple(rungs), weight)

@@ -139,7 +139,8 @@ class PlannedRung(NamedTuple):
     the share *frames* of the frames.
 
     number: 0 is the best. accuracy: the share that it finds of what that finds. work_ns: what it
-    takes for a frame, those included that it leaves out.
+    takes for a frame, those included that it leaves out. age_ns: a frame is left out only while the
+    last result is no older, as when the accuracy was measured.
     """
 
     number: int
@@ -147,6 +148,7 @@ class PlannedRung(NamedTuple):
     frames: float
     accuracy: float
     work_ns: float
+    age_ns: float = float("inf")
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from edgesdk.config import NodeConfig
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.ladders import Ladder, MeasuredRung, Others, SceneSummary, comparison
+from edgesdk.graph.ladders import JITTER, Ladder, MeasuredRung, Others, SceneSummary, comparison
 from edgesdk.history.archive import SECOND, Archive
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.card import size_of
@@ -76,7 +76,7 @@ class LadderSearch:
         self._known = read_ladders(state_directory(config))
 
     def is_done(self) -> bool:
-        """Returns whether all ladders are known, and of a scene like the one that is seen now."""
+        """Returns whether all ladders are known, for the scene and the rate as they are."""
         try:
             seen = self._measured(lambda reference, classes: (), _FEW)
             found = seen.ladders(self._camera, defaultdict(float))
@@ -86,7 +86,8 @@ class LadderSearch:
             known = self._known.get((self._camera, operator))
             if known is None or known.scene is None or now.scene is None:
                 return False
-            if known.scene.unlike(now.scene) > _CHANGED:
+            other_rate = abs(now.interval_ns - known.interval_ns) > JITTER * known.interval_ns
+            if other_rate or known.scene.unlike(now.scene) > _CHANGED:
                 return False
         return True
 
@@ -94,8 +95,8 @@ class LadderSearch:
         """Returns the ladders by the id of the operator that each is for: those of the camera whose
         scene is most alike, where a few pictures confirm it, else (or *full*) by trying all models.
         Raises UsageError where too little is seen."""
-        known = {} if full else {key: one for key, one in self._known.items() if one.scene}
-        if known:
+        known = {k: one for k, one in self._known.items() if one.scene and k[0] != self._camera}
+        if known and not full:
             others, work_ms = known_rungs(known, self._registry)
             with suppress(UsageError):  # too little was found in so few pictures
                 few = self._measured(others, _FEW)
@@ -284,6 +285,7 @@ class LadderMeasurement:
                 pictures=len(frames),
                 things=sum(map(len, best)),
                 scene=_scene(best, frames),
+                interval_ns=int(np.median(gaps)) if len(gaps) else 0,
             )
         if known is None:
             return {k: msgspec.structs.replace(one, rungs=_useful(one.rungs))

@@ -21,6 +21,7 @@ from edgesdk.graph.ladders import Ladder, add_ladders
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedRung
 from edgesdk.runtime.node_spec import NodeSpec, state_directory
 from edgesdk.runtime.pipeline_stages import ActiveStages, FrameTask, Stage, StageGraph
+from edgesdk.runtime.score_heads import read_heads
 
 if TYPE_CHECKING:
     from edgesdk.runtime.camera import CameraFeed
@@ -31,7 +32,9 @@ _LOST = ("deadline", "queue", "overrun", "thinned")
 
 
 def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
-    """Returns what was measured, by camera and operator id; *state* is the node's folder."""
+    """Returns what was measured, by camera and operator id; *state* is the node's folder.
+
+    What was measured before the camera's model was adapted does not hold any more."""
     found = {}
     for file in sorted((state / "ladders").glob("*.json")):
         try:
@@ -39,13 +42,21 @@ def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
         except (OSError, msgspec.DecodeError) as error:
             log.warning("%s cannot be read, measure it again: %s", file, error)
             continue
-        found.update({(file.stem, operator): ladder for operator, ladder in ladders.items()})
+        for operator, ladder in ladders.items():
+            if ladder.rungs and ladder.head == _head(state, file.stem, ladder):
+                found[file.stem, operator] = ladder
     return found
 
 
+def _head(state: Path, camera: str, ladder: Ladder) -> str:
+    """Returns the digest of the score head that the best rung has now; empty without one."""
+    models = read_heads(state, camera).values()
+    return "".join(m.head.digest for m in models if m.head and m.name == ladder.rungs[0].model)
+
+
 def measured_ns(state: Path) -> int:
-    """Returns when a ladder was written last; 0 if none was."""
-    files = (state / "ladders").glob("*.json")
+    """Returns when a ladder or a score head was written last; 0 if none was."""
+    files = [*state.glob("ladders/*.json"), *state.glob("heads/*.json")]
     return max((file.stat().st_mtime_ns for file in files), default=0)
 
 
@@ -56,8 +67,10 @@ def write_ladders(state: Path, camera: str, ladders: Mapping[str, Ladder]) -> Pa
     known = {
         operator: one for (name, operator), one in read_ladders(state).items() if name == camera
     }
+    for operator, one in ladders.items():
+        known[operator] = msgspec.structs.replace(one, head=_head(state, camera, one))
     file = state / "ladders" / f"{camera}.json"
-    write_atomically(file, msgspec.json.encode({**known, **ladders}))
+    write_atomically(file, msgspec.json.encode(known))
     return file
 
 
@@ -110,15 +123,20 @@ class RungChoice:
         self.rested: dict[int, int] = {}
         self._graph = graph
         self._turns: dict[int, float] = {}
+        self._looked_ns: dict[int, int] = {}
 
-    def thinned(self, choice: ActiveStages) -> ActiveStages:
+    def thinned(self, choice: ActiveStages, captured_ns: int) -> ActiveStages:
         """Returns *choice* without the applications whose inferences leave this frame out."""
         resting: set[str] = set()
         for stage in choice.stages if self.chosen else ():
             rung = self.chosen.get(stage.index)
             if rung is not None and rung.frames < 1:
                 turn = self._turns.get(stage.index, 0.0) + rung.frames
-                if turn < 1:
+                age_ns = captured_ns - self._looked_ns.get(stage.index, 0)
+                if turn >= 1 or age_ns > rung.age_ns:
+                    self._looked_ns[stage.index] = captured_ns
+                    turn = max(turn, 1.0)
+                else:
                     resting |= stage.planned.applications
                     self.rested[stage.index] = self.rested.get(stage.index, 0) + 1
                 self._turns[stage.index] = turn % 1

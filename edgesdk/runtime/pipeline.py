@@ -63,7 +63,12 @@ class PipelineServices(Protocol):
     heads: ScoreHeads | None
 
     def call(
-        self, thread: str, function: Callable[[], Any], done: Callable[[Outcome], None]
+        self,
+        thread: str,
+        function: Callable[[], Any],
+        done: Callable[[Outcome], None],
+        *,
+        lossless: bool,
     ) -> None: ...
     def infer(
         self,
@@ -168,7 +173,7 @@ class CameraPipeline:
     def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
         """Takes a frame from the ring."""
         choice, values = self.graph.look(info, view, self._services.history)
-        choice = self.ladders.thinned(choice)
+        choice = self.ladders.thinned(choice, info.capture_mono_ns)
         # A firmware that leaves the time out, or another clock: its frames are taken as new.
         known = not self.lossless and 0 < info.capture_mono_ns <= now_ns
         base = info.capture_mono_ns if known else now_ns
@@ -404,7 +409,9 @@ class CameraPipeline:
 
     def _call(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> None:
         run = partial(stage.run, inputs, task.info)
-        self._services.call(stage.thread, run, partial(self._called, task, stage))
+        self._services.call(
+            stage.thread, run, partial(self._called, task, stage), lossless=self.lossless
+        )
 
     def _called(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
         if task.key not in self._tasks:

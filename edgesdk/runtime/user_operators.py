@@ -182,12 +182,19 @@ class UserOperatorRunner:
         self._queues: dict[str, _Calls] = {}
 
     def call(
-        self, thread: str, function: Callable[[], Any], done: Callable[[Outcome], None]
+        self,
+        thread: str,
+        function: Callable[[], Any],
+        done: Callable[[Outcome], None],
+        *,
+        lossless: bool = False,
     ) -> None:
-        """Runs *function* on *thread*; *done* is posted with its value or error."""
-        try:
-            self._calls(thread).put_nowait((function, self._posting(done)))
-        except queue.Full:
+        """Runs *function* on *thread*; *done* is posted with its value or error. lossless: however
+        many wait there, since the caller bounds them."""
+        calls = self._calls(thread)
+        if lossless or calls.qsize() < _WAITING:
+            calls.put((function, self._posting(done)))
+        else:
             self._post([partial(done, Outcome(dropped="queue"))])
 
     def interject(
@@ -214,7 +221,7 @@ class UserOperatorRunner:
     def _calls(self, thread: str) -> _Calls:
         calls = self._queues.get(thread)
         if calls is None:
-            calls = self._queues[thread] = _Calls(_WAITING)
+            calls = self._queues[thread] = _Calls()
             server = threading.Thread(target=self._serve, args=(calls,), name=f"app-{thread}")
             # A call that never returns must not keep the process from ending.
             server.daemon = True

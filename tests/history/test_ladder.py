@@ -158,6 +158,9 @@ def test_a_camera_is_measured_by_command_and_a_node_learns_the_next_one_from_it_
         document = json.loads(done.stdout)
         (ladder,) = document["ladders"].values()
         assert ladder["pictures"] == 60
+        assert ladder["interval_ns"] == pytest.approx(10**8, rel=0.1)
+        again = CliRunner().invoke(subcommand("ladder"), [*words, "yard"])
+        assert '"learnt_from":""' in again.stdout, "no camera learns from itself"
         best, second, *others = ladder["rungs"]
         assert (best["model"], best["accuracy"]) == ("slow-cells", 1.0)
         assert (second["model"], second["accuracy"]) == ("cells", 1.0), "it does the same"

@@ -10,8 +10,11 @@ import pytest
 import edgesdk as edge
 from edgesdk.config import Config, NodeConfig
 from edgesdk.graph.ladders import Ladder, MeasuredRung
+from edgesdk.models.score_head import ScoreHead
 from edgesdk.runtime import Node
-from edgesdk.runtime.ladders import with_ladders, write_ladders
+from edgesdk.runtime.ladders import RungChoice, with_ladders, write_ladders
+from edgesdk.runtime.pipeline_stages import ActiveStages, StageGraph
+from edgesdk.runtime.score_heads import AdaptedModel, write_heads
 from tests.conftest import Cards
 from tests.waiting import wait_for
 
@@ -40,7 +43,7 @@ def measured(cards: Cards, tmp_path: Path) -> Config:
         MeasuredRung(model=cards.cells, accuracy=0.9, work_ms=1),
         MeasuredRung(model=cards.cells, frames=0.25, accuracy=0.7, work_ms=0.25),
     )
-    ladder = Ladder(rungs=rungs, pictures=100, things=100)
+    ladder = Ladder(rungs=rungs, pictures=100, things=100, interval_ns=100_000_000)
     write_ladders(tmp_path / "state", "yard", {detector.id: ladder})
     return config
 
@@ -115,3 +118,26 @@ def test_a_ladder_that_was_measured_meanwhile_is_taken_up_by_a_reload(
         assert changes.apps_changed == ["bright"]
         assert node.plan.ladders
         assert node.feeds["yard"].pipeline.graph.ladders
+
+
+@pytest.mark.parametrize(("apart_ms", "looked_at"), [(40, 10), (100, 10), (500, 40)])
+def test_frames_are_left_out_for_no_longer_than_was_measured(
+    cards: Cards, measured: Config, apart_ms: int, looked_at: int
+) -> None:
+    graph = StageGraph(planned(measured, bright(cards.slow_cells, 0.5)), "yard")
+    choice = RungChoice(graph)
+    choice.chosen = {index: ladder.rungs[-1] for index, ladder in graph.ladders.items()}
+    wanted = ActiveStages((), tuple(graph.stages.values()))
+    done = [choice.thinned(wanted, (10_000 + n * apart_ms) * 10**6).stages for n in range(40)]
+    assert sum(map(bool, done)) == looked_at
+
+
+def test_a_ladder_does_not_hold_for_a_model_that_was_adapted_since(
+    cards: Cards, measured: Config, tmp_path: Path
+) -> None:
+    head = ScoreHead(seen_ns=0, mean=(0.0,), spread=(1.0,), weights={})
+    adapted = AdaptedModel(name="slow-cells").accept(head)
+    write_heads(tmp_path / "state", "yard", "digest", adapted)
+    assert not planned(measured, bright(cards.slow_cells, 0.8)).ladders
+    write_heads(tmp_path / "state", "yard", "digest", adapted.undo())
+    assert planned(measured, bright(cards.slow_cells, 0.8)).ladders

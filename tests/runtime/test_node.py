@@ -12,10 +12,11 @@ import pytest
 import edgesdk as edge
 from edgesdk.errors import Cancelled, ModelNotFound, UsageError
 from edgesdk.runtime import Node
+from edgesdk.runtime.pipeline import LOSSLESS_OPEN
 from tests.waiting import PATIENCE, wait_for
 
 SCENE = "synthetic:?width=128&height=96&fps=50&frames={frames}&seed=3&pace=fast"
-NEVER = threading.Event()
+NEVER, GO_ON = threading.Event(), threading.Event()
 Records = Callable[[Path], list[dict[str, Any]]]
 
 
@@ -339,3 +340,23 @@ def test_stop_twice_and_before_start_is_harmless(cards: Any) -> None:
     node.stop()
     node.stop()
     assert node.summary().inferences == {}
+
+
+def test_a_file_at_full_speed_loses_no_frame_however_many_calls_wait_for_a_users_operator(
+    cards: Any,
+) -> None:
+    @edge.app
+    def waits(camera: edge.Camera) -> object:
+        return camera.detect(cards.cells).apply(held_up)
+
+    GO_ON.clear()
+    with Node([waits], {"cam": SCENE.format(frames=60)}) as node:
+        wait_for(lambda: node.summary().inferences.get("cells", 0) >= LOSSLESS_OPEN)
+        GO_ON.set()
+        assert node.wait(PATIENCE)
+    assert node.summary().applications["waits"].cameras["cam"].frames.ok == 60
+
+
+@edge.operator(version=1)
+def held_up(found: edge.Detections) -> bool:
+    return GO_ON.wait(PATIENCE)

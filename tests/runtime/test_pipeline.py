@@ -72,7 +72,7 @@ class Hands:
         request = Request(port.stream, port.model, pictures, deadline_ns, done)
         self.requests.append((request, done))
 
-    def call(self, app: str, function: Callable[[], Any], done: Any) -> None:
+    def call(self, app: str, function: Callable[[], Any], done: Any, *, lossless: bool) -> None:
         self.calls.append((function, done))
 
     def provenance(self, stage: Any, camera: str) -> Provenance:
