@@ -2,7 +2,7 @@
 
 usage: python benchmarks/gate.py [--seconds 60] [--seeds 2]
 
-All three want the same share of the picture to differ, and go on passing for one second. Of the
+All three want the same share of the picture to differ, and go on passing as ours does. Of the
 frames in which nothing moves, those that are held save an inference; a frame with something that
 moves and is held is missed. Whatever moves is unseen if no frame of its first half second passes.
 """
@@ -22,9 +22,10 @@ from edgesdk.graph import FrameInfo, FrameView
 from edgesdk.graph.operators.gate import Gate
 
 SECOND = 1_000_000_000
+HOLD_NS = 400_000_000
 OPTIONS = {
     "threshold": 0.004,
-    "hold_ns": SECOND,
+    "hold_ns": HOLD_NS,
     "sensitivity": 10.0,
     "adapt_ns": 5 * SECOND,
     "every_ns": None,
@@ -34,8 +35,8 @@ SQUARE = np.ones((3, 3), np.uint8)
 
 
 class Rival:
-    """Passes a frame if more than the gate's threshold of its pixels changed, or did in the last
-    second; the first passes too. It looks at a grey picture of 160 x 90, as is usual, and single
+    """Passes a frame if more than the gate's threshold of its pixels changed, or did a moment
+    ago; the first passes too. It looks at a grey picture of 160 x 90, as is usual, and single
     pixels do not count."""
 
     def __init__(self, changed: Callable[[np.ndarray], np.ndarray]) -> None:
@@ -48,11 +49,11 @@ class Rival:
         small = cv2.GaussianBlur(cv2.cvtColor(small, cv2.COLOR_BGR2GRAY), (3, 3), 0)
         changed = cv2.morphologyEx(self._changed(small), cv2.MORPH_OPEN, SQUARE)
         if self._moved is None:
-            self._moved = now - SECOND
+            self._moved = now - HOLD_NS
             return True
         if cv2.countNonZero(changed) > OPTIONS["threshold"] * small.size:
             self._moved = now
-        return now - self._moved < SECOND
+        return now - self._moved < HOLD_NS
 
 
 def frame_difference() -> Rival:

@@ -17,11 +17,13 @@ SCREEN = (28, 68, 60, 116)  # top, bottom, left, right
 FILMS = {
     "day": "the sun, and little noise",
     "night": "noise, and headlights that shine on the road",
+    "dark": "a tenth of the light, and no headlights",
     "rain": "streaks, and noise",
     "snow": "flakes that fall slowly",
     "clouds": "shadows that drift over the street",
     "exposure": "a camera that makes all of it brighter, and darker again",
     "lamps": "lamps on mains, seen by a rolling shutter",
+    "flicker": "a lamp in a corner, brighter in every second frame",
     "wind": "a tree that sways",
     "shaken": "a camera on a mast in the wind",
     "coded": "too few bits, and key frames that look different",
@@ -202,6 +204,10 @@ def _weather(
     if kind == "lamps":
         bands = 1 + 0.1 * np.sin(2 * np.pi * (np.arange(HEIGHT) / 120 + t * 3.7))
         return image * bands[:, None] * (1 + 0.05 * np.sin(t * 23))
+    if kind == "dark":
+        return image / 10
+    if kind == "flicker":
+        image[:60, :100] *= 1 + 0.25 * (round(t * FPS) % 2)
     if kind == "shaken":
         shift = np.array([[1, 0, 0.8 * np.sin(9 * t)], [0, 1, 0.5 * np.sin(13 * t)]], np.float32)
         return cv2.warpAffine(image, shift, (WIDTH, HEIGHT), borderMode=cv2.BORDER_REFLECT)

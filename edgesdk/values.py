@@ -27,6 +27,8 @@ __all__ = [
 ]
 
 JsonValue = Any  # what the json module can write
+# What each detection has in a record; no attribute may be called so.
+OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
 
 
 def plain(value: Any) -> JsonValue:

@@ -38,9 +38,9 @@ GOLDEN_IDS = {
     "filter": "f5757698ba76",
     "left": "8ffb5bd8cf1b",
     "sample": "c638c5305efe",
-    "gate": "881b1facf3f5",
-    "track": "a50485bee96b",
-    "count": "9a65a09a572e",
+    "gate": "8aad0b5b0315",
+    "track": "dae95b0ff2ca",
+    "count": "e266fc3c2ac8",
 }
 
 

@@ -63,6 +63,23 @@ def test_one_frame_inside_a_zone_is_no_entry_and_one_outside_no_exit(
     assert [now for now, _ in counted(zone().step, tracks, at, [*stays, without, without])][-1] == 0
 
 
+def test_two_stray_boxes_far_apart_in_time_are_not_in_a_row(tracks: Tracks, at: At) -> None:
+    line = LineCount(line=((0.5, 0.0), (0.5, 1.0)), margin=0.01, anchor="bottom", confirm=2)
+    dwell = Dwell(polygon=LEFT, anchor="bottom", confirm=2)
+    within, without = tracks(t1=(0.3, 0.5)), tracks(t1=(0.7, 0.5))
+    shots = [without, without, within, *[tracks()] * 9, within]
+    for counter in (zone(), line, dwell):
+        *_, last = (counter.step(shot, at(k / 10)) for k, shot in enumerate(shots))
+        assert not any(last.fields.values())
+
+
+def test_a_head_called_label_leaves_detections_their_own(tracks: Tracks, at: At) -> None:
+    said = np.zeros(1, np.int32), ("red",), np.ones(1, np.float32)
+    both = Classification(*said, dict.fromkeys(("label", "colour"), Classification(*said)))
+    found = Attach(name="car", top=1).step(tracks(t1=(0.3, 0.5)), [both], at(0))
+    assert list(found.attributes) == ["car_label", "colour"]
+
+
 WHOLE = ((0.0, 0.0), (1.0, 0.0), (1.0, 1.0), (0.0, 1.0))
 LAST_PIXELS = ((0.0, 0.0), (0.999, 0.0), (0.999, 0.998), (0.0, 0.998))  # of 1000 x 500
 

@@ -51,7 +51,7 @@ def test_the_text_shows_each_operator_and_marks_what_is_shared(plan: ExecutionPl
         "│        └─ line_count (line=((0, 0.5), (1, 0.5)), margin=0.01, anchor=bottom, confirm=2)"
         "  doorway  => doorway.output",
         "└─ sample (fps=10)  people",
-        "   └─ gate (threshold=0.004, hold=800ms, sensitivity=10, adapt=5s)  people",
+        "   └─ gate (threshold=0.004, hold=400ms, sensitivity=10, adapt=5s)  people",
         "9 operators, 10 without sharing; inferences 1, 2 without sharing",
     ]
 

@@ -228,6 +228,20 @@ def test_a_gate_sees_all_that_moves_and_holds_as_much_as_mog2(
     assert gate.held >= 0.95 * mog2.held
 
 
+def test_a_car_is_seen_in_a_twentieth_of_the_light() -> None:
+    shot = street()
+    film = [*(shot() for _ in range(20)), *(shot((40 * k, 200)) for k in range(1, 8))]
+    dark = [FrameView(view.image // 20) for view in film]
+    assert passes(Gate(**OPTIONS), dark)[1:] == [False] * 19 + [True] * 7
+
+
+def test_a_lamp_that_is_on_in_every_second_frame_is_learnt_within_seconds() -> None:
+    off = street()()
+    on = FrameView(off.image.copy())
+    on.image[:100, :150] = 250
+    assert not any(passes(Gate(**OPTIONS), [off, on] * 50)[50:])
+
+
 def test_where_a_car_was_parked_nothing_moves_once_it_has_left() -> None:
     shot, gate = street(), Gate(**OPTIONS)
     parked = [shot((300, 200)) for _ in range(200)]  # the background has taken it in

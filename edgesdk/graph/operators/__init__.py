@@ -42,12 +42,14 @@ _CLASSES = {
 # Raise an operator's version when its results change: it is part of the ids. 1 where none is said.
 _VERSIONS = {
     "count": 2,
-    "dwell": 2,
-    "gate": 3,
-    "line_count": 3,
+    "dwell": 3,
+    "gate": 4,
+    "identify": 2,
+    "line_count": 4,
     "speed": 2,
     "track": 2,
-    "zone_count": 2,
+    "track_sample": 2,
+    "zone_count": 3,
 }
 
 

@@ -2,7 +2,7 @@
 
 One frame is no evidence: a detector that loses somebody's legs for a moment moves the feet by half
 a person. So a track is believed to be in a zone, out of it, or beyond a line once it was seen there
-in *confirm* frames in a row.
+in *confirm* frames in a row; to be unseen in more than as many breaks the row.
 """
 
 from __future__ import annotations
@@ -108,6 +108,8 @@ class ZoneCount:
             self._memory.see(_ids(tracks), info.capture_mono_ns), here, strict=True
         ):
             visit = sighting.entry
+            if sighting.missed > self._confirm:
+                visit.against = 0
             visit.against = 0 if is_here is visit.inside else visit.against + 1
             if visit.against >= self._confirm:
                 visit.inside, visit.against = is_here, 0
@@ -174,6 +176,8 @@ class Dwell:
         seen = self._memory.see(_ids(tracks), info.capture_mono_ns)
         for sighting, is_here in zip(seen, here, strict=True):
             stay = sighting.entry
+            if sighting.missed > self._confirm:
+                stay.against = stay.open_ns = 0
             elapsed_ns = sighting.elapsed_ns if sighting.missed < self._confirm else 0
             stay.see(is_here, elapsed_ns, self._confirm)
             if stay.inside:
@@ -261,7 +265,7 @@ class LineCount:
                 if side:
                     walk.x, walk.y = x, y
                 continue
-            if side != walk.next_side:
+            if side != walk.next_side or sighting.missed > self._confirm:
                 walk.next_side, walk.frames, walk.next_x, walk.next_y = side, 0, x, y
             walk.frames += 1
             if walk.frames < self._confirm:

@@ -8,7 +8,7 @@ import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import Points, anchors_in
-from edgesdk.values import Classification, Detections, Embedding, JsonValue
+from edgesdk.values import OWN_COLUMNS, Classification, Detections, Embedding, JsonValue
 
 
 class Filter:
@@ -65,7 +65,8 @@ class Top:
 
 class Attach:
     """Adds a model's results for each detection's crop as a column, one entry a row; a classifier
-    with several heads gives one column for each, by its name."""
+    with several heads gives one column for each, by its name; behind *name* where detections have
+    such a column themselves."""
 
     def __init__(self, *, name: str, top: int | None) -> None:
         self._name = name
@@ -80,7 +81,8 @@ class Attach:
         heads = found[0].heads if found and isinstance(found[0], Classification) else {}
         for head in heads:
             column = (self._entry(one.heads[head]) for one in found)  # type: ignore[union-attr]
-            detections = detections.with_attribute(head, tuple(column))
+            name = f"{self._name}_{head}" if head in OWN_COLUMNS else head
+            detections = detections.with_attribute(name, tuple(column))
         if heads:
             return detections
         return detections.with_attribute(self._name, tuple(self._entry(one) for one in found))

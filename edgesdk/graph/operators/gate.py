@@ -14,6 +14,10 @@ from edgesdk.graph.operators.geometry import Points, inside
 _SIDE = 80  # the longer one of the picture that is compared
 _SQUARE = np.ones((2, 2), np.uint8)  # pixels that must move together
 _RECENT_NS = 500_000_000
+# Learning is costly, so it leaves frames out: unevenly, or a lamp that flickers in step with it
+# would only ever be seen on, or off.
+_LEARNS_NS = (130_000_000, 90_000_000, 170_000_000, 110_000_000, 150_000_000)
+_DARK, _GAIN_MAX = 30.0, 4.0  # a picture below this grey level is brightened to it
 _COMMON = 0.1  # of the time that a pixel has a look, which makes it background
 
 
@@ -49,7 +53,8 @@ class Gate:
         self._zone = zone
         self._inside: NDArray[np.uint8] | None = None  # of the zone, as pixels of the background
         self._background: Any = None
-        self._contrast = 0.0
+        self._contrast = self._light = 0.0
+        self._intervals_ns = deque(_LEARNS_NS)
         self._recent: deque[tuple[int, NDArray[np.uint8]]] = deque()  # time and picture
         self._seen: tuple[int, int] = (0, 0)  # incarnation and time of the last frame
         self._pixels = 0  # that count: all, or those inside the zone
@@ -98,7 +103,7 @@ class Gate:
         import cv2
 
         elapsed_ns = now - self._recent[-1][0]
-        learns = elapsed_ns >= _RECENT_NS // 4  # it is costly, and few are kept
+        learns = elapsed_ns >= self._intervals_ns[0]
         # Faster at first, when all is new; after a long gap one frame must not be background.
         memory_ns = min(2 * (now - self._began_ns), self._adapt_ns / _COMMON)
         weight = min(_COMMON / 2, elapsed_ns / memory_ns) if learns else 0.0
@@ -112,6 +117,7 @@ class Gate:
         least = self._threshold * self._pixels / 2
         if learns:
             self._recent.append((now, picture))
+            self._intervals_ns.rotate()
         elif cv2.countNonZero(moved) <= least:
             return False
         moved &= self._background.apply(picture, learningRate=weight)
@@ -131,6 +137,8 @@ class Gate:
         contrast = max(cv2.norm(picture, cv2.NORM_L1), 1.0)
         self._contrast += weight * (contrast - self._contrast)
         gain = min(max(self._contrast / contrast, 0.6), 1.6)
+        self._light += weight * (cv2.mean(small)[0] - self._light)
+        gain *= min(max(_DARK / max(self._light, 1.0), 1.0), _GAIN_MAX)
         return np.clip(picture * gain + 128, 0, 255).astype(np.uint8)
 
     def _pass(self, now: int) -> bool:

@@ -10,7 +10,7 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import camera_of
 from edgesdk.graph.operators.speed import plane_of
 from edgesdk.graph.streams.base import MeasurementStream, Stream
-from edgesdk.values import Detections, Measurement
+from edgesdk.values import OWN_COLUMNS, Detections, Measurement
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -319,6 +319,6 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
 
 def _column_name(operator: str, name: str) -> str:
     column = check.text(operator, "name", name, "a column's name")
-    if column in ("box", "score", "label_id", "label", "track_id"):
+    if column in OWN_COLUMNS:
         raise check.wrong(operator, "name", name, "a name that detections do not use themselves")
     return column

@@ -40,7 +40,7 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
         self,
         *,
         threshold: float = 0.004,
-        hold: float | str = "800ms",
+        hold: float | str = "400ms",
         sensitivity: float = 10,
         adapt: float | str = "5s",
         every: float | str | None = None,
