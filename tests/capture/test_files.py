@@ -309,13 +309,14 @@ def test_a_damaged_picture_and_those_built_on_it_are_left_out_and_counted(
     assert "damaged pictures were left out" in reader.note
 
 
-def with_a_cut_packet(whole: Path, cut: int, left: float) -> Path:
+def with_a_cut_packet(whole: Path, cut: int, left: float, fill: bytes = b"") -> Path:
     path = whole.parent / "cut.mkv"
     with av.open(str(whole)) as source, av.open(str(path), "w") as target:
         stream = target.add_stream_from_template(source.streams.video[0])
         for number, packet in enumerate(source.demux(video=0)):
             data = bytes(packet)
-            data = data[: int(len(data) * left)] if number == cut else data
+            kept = int(len(data) * left) if number == cut else len(data)
+            data = data[:kept] + fill * (len(data) - kept)
             if not data:
                 continue
             copy = av.Packet(data)
@@ -328,9 +329,10 @@ def with_a_cut_packet(whole: Path, cut: int, left: float) -> Path:
 def test_pictures_that_are_built_on_a_damaged_one_and_shown_before_it_are_left_out(
     make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
-    options = {"x264-params": "keyint=20:scenecut=0:bframes=3:b-adapt=0"}
+    options = {"x264-params": "keyint=20:scenecut=0:bframes=3:b-adapt=0:cabac=0"}
     whole = make_video(tmp_path / "whole.mkv", "libx264", options=options, frames=30)
-    images, _ = decode(str(with_a_cut_packet(whole, 5, 0.5)))  # picture 8: 5 to 7 need it
+    # As long as it was, so that it is decoded. It is picture 8, which 5 to 7 need.
+    images, _ = decode(str(with_a_cut_packet(whole, 5, 0.5, fill=b"\x01")))
     shown = [read_index(image) for image in images]
     assert [index for index in shown if index > 4] == list(range(20, 30))
 
