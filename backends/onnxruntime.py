@@ -148,7 +148,8 @@ class OnnxRuntime(PackageBackend):
         self.require(device)
         threads = options.threads or cores()
         each = math.ceil(threads / options.parallel)
-        graph = Graph(self._session(artifact.model.path, device, each), artifact.model)
+        exact = options.precision == "exact"
+        graph = Graph(self._session(artifact.model.path, device, each, exact), artifact.model)
         if device.partition(":")[0] not in graph.providers:
             raise DeviceUnavailable(
                 f"ONNX Runtime runs nothing of {artifact.model.path.name} on {device}, "
@@ -160,7 +161,7 @@ class OnnxRuntime(PackageBackend):
         seen = [b for b in wanted if rows_agree(graph.inputs, graph.run, graph.run, b)]
         return OnnxSession(graph, (1, *seen), artifact, device, options)
 
-    def _session(self, path: Path, device: str, threads: int) -> Any:
+    def _session(self, path: Path, device: str, threads: int, exact: bool = False) -> Any:
         ort = self.module()
         options = ort.SessionOptions()
         options.intra_op_num_threads = threads
@@ -169,9 +170,11 @@ class OnnxRuntime(PackageBackend):
         # Threads that spin between inferences take the cores that decode the next frame.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         options.add_session_config_entry(_TELL_PLACES, "1")
-        providers: list[str] | None = [device + SUFFIX, "CPUExecutionProvider"][
-            : 1 + (device != "CPU")
-        ]
+        own = _float32_options(device) if exact else {}
+        providers: list[Any] | None = [
+            (device + SUFFIX, own) if own else device + SUFFIX,
+            "CPUExecutionProvider",
+        ][: 1 + (device != "CPU")]
         if device in self._plugins:
             plugin = self._plugins[device]
             options.add_provider_for_devices([plugin], _plugin_options(plugin))
@@ -295,6 +298,14 @@ def _plugins(ort: Any, own: list[str]) -> dict[str, Any]:
             same = sum(known.partition(":")[0] == name for known in found)
             found[f"{name}:{same}" if same else name] = one
     return found
+
+
+def _float32_options(device: str) -> dict[str, str]:
+    """Returns the provider options that keep float32 arithmetic on *device*.
+
+    The CUDA provider rounds to TensorFloat-32 on Ampere and later GPUs unless it is switched off.
+    """
+    return {"use_tf32": "0"} if device == "CUDA" else {}
 
 
 def _plugin_options(plugin: Any) -> dict[str, str]:

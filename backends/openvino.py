@@ -136,12 +136,7 @@ class OpenVino(CompilerBackend["Compiled"]):
     def require(self, device: str) -> None:
         """Raises DeviceUnavailable; ``AUTO:GPU,CPU`` and the like name several devices."""
         have = self.core().available_devices
-        prefix, _, members = device.partition(":")
-        if prefix in VIRTUAL:
-            wanted = [m.split("(")[0].lstrip("-") for m in members.split(",") if m]
-        else:
-            wanted = [device]
-        for name in wanted:
+        for name in _members(device):
             if name not in have and not any(h.split(".")[0] == name for h in have):
                 raise DeviceUnavailable(
                     f"OpenVINO has no device {name!r} here; it has {', '.join(have)}",
@@ -203,9 +198,22 @@ class OpenVino(CompilerBackend["Compiled"]):
                 config = {"PERFORMANCE_HINT": "THROUGHPUT", "NUM_STREAMS": options.parallel}
             if options.threads:
                 config["INFERENCE_NUM_THREADS"] = options.threads
-            if options.precision == "exact":
-                config["INFERENCE_PRECISION_HINT"] = "f32"
+        if options.precision == "exact":
+            config |= self._float32(device)
         return config
+
+    def _float32(self, device: str) -> dict[str, Any]:
+        """Returns the compile options that keep float32 arithmetic wherever *device* has it.
+
+        The NPU plugin accepts only f16 and i8 and fails to compile with f32, so a virtual device
+        that includes an NPU passes the hint to its other members only.
+        """
+        hint = {"INFERENCE_PRECISION_HINT": "f32"}
+        members = _members(device) or self.core().available_devices
+        capable = [name for name in members if not name.startswith("NPU")]
+        if len(capable) == len(members):
+            return hint
+        return {"DEVICE_PROPERTIES": dict.fromkeys(capable, hint)} if capable else {}
 
     def _compile(
         self, network: ov.Model, model: ModelFile, device: str, options: LoadOptions, batch: int
@@ -242,6 +250,14 @@ class OpenVino(CompilerBackend["Compiled"]):
             device=device,
             detail=str(error),
         )
+
+
+def _members(device: str) -> list[str]:
+    """Returns the physical devices that *device* names; empty for a bare ``AUTO``."""
+    prefix, _, members = device.partition(":")
+    if prefix not in VIRTUAL:
+        return [device]
+    return [m.split("(")[0].lstrip("-") for m in members.split(",") if m]
 
 
 def _spec(port: Any, preferred: tuple[str, ...]) -> TensorSpec:

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from edgesdk.backends import onnxruntime as onnxruntime_backend
 
-from edgesdk.errors import DeviceUnavailable
-from edgesdk.inference import ModelFile, open_session
+from edgesdk.errors import DeviceUnavailable, EdgeError
+from edgesdk.inference import LoadOptions, ModelFile, open_session
 from edgesdk.testing import models
 
 ort = pytest.importorskip("onnxruntime")
@@ -77,3 +77,24 @@ def test_a_provider_that_runs_no_operator_of_the_model_is_refused(
     assert "Chip" in [device.name for device in backend.devices()]
     with pytest.raises(DeviceUnavailable, match=r"runs nothing of .* on Chip, all of it on CPU"):
         open_session(backend, ModelFile.of(path), "Chip")
+
+
+@pytest.mark.parametrize(
+    ("precision", "provider"),
+    [("exact", ("CUDAExecutionProvider", {"use_tf32": "0"})), ("fast", "CUDAExecutionProvider")],
+)
+def test_exact_precision_switches_off_tf32_on_cuda(tmp_path, monkeypatch, precision, provider):
+    requested = []
+
+    def mock_session(path, options, providers, **_):
+        requested.extend(providers)
+        raise RuntimeError("no GPU")
+
+    backend = onnxruntime_backend.OnnxRuntime()
+    monkeypatch.setattr(backend, "require", lambda device: None)
+    monkeypatch.setattr(ort, "InferenceSession", mock_session)
+    (tmp_path / "relu.onnx").write_bytes(models.onnx_relu())
+    artifact = SimpleNamespace(model=ModelFile.of(tmp_path / "relu.onnx"))
+    with pytest.raises(EdgeError):
+        backend.load(artifact, "CUDA", LoadOptions(precision=precision))
+    assert requested == [provider, "CPUExecutionProvider"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -228,6 +229,35 @@ def test_the_choice_among_devices_is_openvinos_where_that_is_declared(cnn, store
     assert (device.name, "CPU" in device.full_name) == ("AUTO", True)
     session = open_session(backend, cnn, options=LoadOptions(store=store))
     assert (session.describe().device, session.describe().executed_on) == ("AUTO", "CPU")
+    assert right(session, samples(session.describe().inputs, 1)[0]["image"])
+    session.unload()
+
+
+F32 = {"INFERENCE_PRECISION_HINT": "f32"}
+
+
+@pytest.mark.parametrize(
+    ("device", "expected"),
+    [
+        *[(name, F32) for name in ("CPU", "GPU", "GPU.1", "AUTO:GPU,CPU", "BATCH:GPU(4)")],
+        ("NPU", {}),
+        ("HETERO:NPU,CPU", {"DEVICE_PROPERTIES": {"CPU": F32}}),
+        ("AUTO", {"DEVICE_PROPERTIES": {"CPU": F32, "GPU": F32}}),
+    ],
+)
+def test_exact_precision_is_requested_from_every_device_that_has_float32(
+    device, expected, monkeypatch
+):
+    mock_core = SimpleNamespace(available_devices=["CPU", "GPU", "NPU"])
+    monkeypatch.setattr(OpenVino, "core", staticmethod(lambda: mock_core))
+    latency = {"PERFORMANCE_HINT": "LATENCY"}
+    assert OpenVino()._config(device, LoadOptions(precision="exact")) == latency | expected
+    assert OpenVino()._config(device, LoadOptions(precision="fast")) == latency
+
+
+@pytest.mark.parametrize("device", ["AUTO", "AUTO:CPU", "HETERO:CPU"])
+def test_virtual_devices_accept_exact_precision(cnn, device):
+    session = open_session(OpenVino(), cnn, device=device, options=LoadOptions(precision="exact"))
     assert right(session, samples(session.describe().inputs, 1)[0]["image"])
     session.unload()
 
