@@ -6,6 +6,7 @@ expected. Relative paths in the file are relative to its folder.
 
 from __future__ import annotations
 
+import logging
 import re
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -19,6 +20,8 @@ from edgesdk.listen import MEMBER_LISTEN_FORM, parse_listen, parse_member_listen
 from edgesdk.toml import read_text
 from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, nearest, read_struct
+
+log = logging.getLogger(__name__)
 
 
 class Duration(int):
@@ -177,10 +180,14 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[cluster]``: how this node takes part in one. *listen*: one TCP port for all."""
+    """Describes ``[cluster]``: how this node takes part in one. *listen*: one TCP port for all.
+
+    *data* is deprecated and ignored: frame groups use the port of *listen*.
+    """
 
     bundle: Annotated[str, _text("a node bundle's path")]
     listen: MemberAddress = "0.0.0.0:7440"  # certificates guard it
+    data: MemberAddress | None = None
     seeds: tuple[MemberAddress, ...] = ()
     site: Annotated[
         str, Meta(max_length=64, description="a site's name, 64 characters at most")
@@ -193,7 +200,8 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     *frigate*: ZeroMQ endpoints for Frigate. *http*: where clients of CodeProject.AI connect, who
     get the model *model*. *mqtt*: the broker of Home Assistant. *authority*: the folder of the
-    cluster's authority, where this node may invite others.
+    cluster's authority, where this node may invite others. *tiles*: HTTP requests with large
+    images are split into tiles.
     """
 
     frigate: tuple[FrigateAddress, ...] = ()
@@ -201,6 +209,7 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
     model: Annotated[str, _text("a model's name", 256)] = "detect, has class person"
     mqtt: Annotated[str, _text('"mqtt://HOST[:PORT]"', 1024)] | None = None
     authority: Folder | None = None
+    tiles: Flag = False
 
 
 class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
@@ -264,6 +273,12 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
     config = read_struct(
         text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=_check
     )
+    if config.cluster is not None and config.cluster.data is not None:
+        log.warning(
+            "%s: [cluster] data is deprecated and ignored, and can be left out: "
+            "frame groups use the port of [cluster] listen",
+            file,
+        )
     return config if directory is None else join_paths(config, directory)
 
 

@@ -229,3 +229,12 @@ def test_a_byte_order_mark_and_windows_line_ends_are_no_mistake(tmp_path):
     path.write_bytes(b"\xef\xbb\xbf[node]\r\nname = 'a'\r\nthreads = 0\r\n")
     with pytest.raises(ConfigError, match=r"node\.toml:3: node\.threads = 0"):
         load_config(path)
+
+
+def test_the_deprecated_data_port_is_accepted_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    config = parse_config('[cluster]\nbundle = "a.bundle"\ndata = "0.0.0.0:7441"\n')
+    assert config.cluster is not None
+    assert config.cluster.data == "0.0.0.0:7441"
+    assert "[cluster] data is deprecated" in caplog.text
