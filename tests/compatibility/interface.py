@@ -1,0 +1,387 @@
+"""Describes the public interface of the installed edgesdk, and compares two descriptions.
+
+To pin a release, run this with the Python of an installation of it, outside the checkout::
+
+    VENV/bin/python tests/compatibility/interface.py [PART...] > interfaces/RELEASE.json
+
+A description maps each part to its facts, and each fact's name to a JSON value. It has no prose,
+so rewording a docstring or a help text changes nothing.
+"""
+
+from __future__ import annotations
+
+import enum
+import importlib
+import importlib.metadata
+import inspect
+import json
+import re
+import runpy
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+Facts = dict[str, Any]
+
+MODULES = (
+    "edgesdk",
+    "edgesdk.camera",
+    "edgesdk.capture",
+    "edgesdk.config",
+    "edgesdk.core.results",
+    "edgesdk.core.ring",
+    "edgesdk.core.sched",
+    "edgesdk.errors",
+    "edgesdk.inference",
+    "edgesdk.inference.adapter",
+    "edgesdk.inference.model_file",
+    "edgesdk.inference.session",
+    "edgesdk.models",
+    "edgesdk.planner",
+    "edgesdk.programs",
+    "edgesdk.runtime",
+    "edgesdk.sinks",
+    "edgesdk.sinks.base",
+    "edgesdk.testing.conformance",
+    "edgesdk.testing.devices",
+    "edgesdk.values",
+)
+
+
+def python(pinned: Iterable[str] = ()) -> Facts:
+    """Names, signatures, base classes, enum values and exit codes.
+
+    The *pinned* names are looked up too: a deprecated alias works without being in ``__all__``.
+    """
+    facts: Facts = {}
+    asked = [name.partition(":") for name in pinned]
+    for path in MODULES:
+        try:
+            module = importlib.import_module(path)
+        except ModuleNotFoundError:
+            continue
+        aliases = {re.split(r"[. ]", name)[0] for home, _, name in asked if home == path}
+        for name in {*_exports(module), *aliases}:
+            if hasattr(module, name):
+                facts |= _describe(f"{path}:{name}", getattr(module, name))
+    return facts
+
+
+def _exports(module: Any) -> list[str]:
+    if hasattr(module, "__all__"):
+        return list(module.__all__)
+    return [
+        name
+        for name, value in vars(module).items()
+        if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
+    ]
+
+
+def _describe(name: str, value: Any) -> Facts:
+    if not str(getattr(value, "__module__", "")).startswith("edgesdk"):
+        return {name: None}  # a constant or a type alias
+    if isinstance(value, enum.EnumMeta):
+        members: Any = value.__members__
+        return {name: None} | {f"{name}.{key}": one.value for key, one in members.items()}
+    if not inspect.isclass(value):
+        return {name: _signature(value) if inspect.isroutine(value) else None}
+    facts = {name: None if getattr(value, "_is_protocol", False) else _signature(value)}
+    for base in value.__mro__:
+        if not base.__module__.startswith("edgesdk"):
+            continue
+        if base is not value and issubclass(base, Exception):
+            facts[f"{name} extends {base.__name__}"] = None
+        for member in {*vars(base), *inspect.get_annotations(base)}:
+            if not member.startswith(("_", "test_")):
+                found = getattr(value, member, None)
+                facts[f"{name}.{member}"] = _signature(found) if inspect.isroutine(found) else None
+    if issubclass(value, Exception):
+        facts[f"{name}.exit_code"] = getattr(value, "exit_code", None)
+    return facts
+
+
+def _signature(function: Any) -> Facts | None:
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    words = []
+    for one in parameters:
+        default = "" if one.default is one.empty else f"={_literal(one.default)}"
+        words.append(f"{_KINDS[one.kind.name]}{one.name}{default}")
+    return {"parameters": words}
+
+
+_KINDS = {
+    "POSITIONAL_ONLY": "/",
+    "POSITIONAL_OR_KEYWORD": "",
+    "VAR_POSITIONAL": "*",
+    "KEYWORD_ONLY": ":",
+    "VAR_KEYWORD": "**",
+}
+_PARAMETER = re.compile(r"([/:*]*)([^=]+)(?:=(.*))?", re.DOTALL)
+
+
+def _literal(value: Any) -> str:
+    """Spells a default in a way that no Python version changes; ``...`` for an object."""
+    if type(value) is float and value.is_integer():
+        return str(int(value))
+    if value is None or type(value) in (bool, int, float, str, bytes):
+        return repr(value)
+    if type(value) in (tuple, list):
+        return f"({', '.join(map(_literal, value))})"
+    return "..."
+
+
+def commands() -> Facts:
+    """Commands with their arguments, flags and defaults; hidden ones included."""
+    from edgesdk.cli.main import command_line
+
+    names = command_line(()).commands
+    return dict(_walk("edgesdk", command_line(set(names))))
+
+
+def _walk(path: str, command: Any) -> Iterator[tuple[str, Any]]:
+    arguments, required = [], []
+    for one in command.params:
+        if one.param_type_name == "argument":
+            arguments.append(
+                "*rest" if one.nargs == -1 else "/argument" + "=..." * (not one.required)
+            )
+            continue
+        required += [one.opts[0]] * one.required
+        for flag in (*one.opts, *one.secondary_opts):
+            yield f"{path} {flag}", "switch" if one.is_flag else "takes a value"
+            if one.multiple:
+                yield f"{path} {flag} is repeatable", None
+            if one.default not in (None, False, (), []) and _literal(one.default) != "...":
+                yield f"{path} {flag} default", _literal(one.default).strip("'")
+    yield path, {"parameters": arguments, "required": required}
+    for name, below in getattr(command, "commands", {}).items():
+        yield from _walk(f"{path} {name}", below)
+
+
+def _mocked(function: Callable[..., Any], **given: Any) -> Any:
+    """Calls *function* with a mock for each required argument that is not *given*."""
+    parameters = inspect.signature(function).parameters.values()
+    required = {one.name: mock.MagicMock() for one in parameters if one.default is one.empty}
+    return function(**(required | given))
+
+
+def routes() -> Facts:
+    """Methods and paths of the node, the portal and the CodeProject.AI server."""
+    from edgesdk.integrations.codeproject import make_codeproject_app
+    from edgesdk.portal.app import make_portal_app
+    from edgesdk.web.app import make_app
+
+    servers = {
+        "node": _mocked(make_app, host="localhost", past=mock.MagicMock()),
+        "portal": _mocked(make_portal_app),
+        "codeproject": _mocked(make_codeproject_app),
+    }
+    return {
+        f"{server} {method} {re.sub(r'{[^}]*}', '{}', route.path)}": None
+        for server, app in servers.items()
+        for route in app.routes
+        for method in route.methods - {"HEAD"}
+        if not route.path.endswith((".css", ".js"))  # only the web UI itself loads these
+    }
+
+
+def metrics() -> Facts:
+    """Names, types and labels of the Prometheus metrics."""
+    from edgesdk.web.metrics import make_registry
+
+    facts: Facts = {}
+    for family in _mocked(make_registry).collect():
+        if family.name.startswith("edgesdk"):
+            facts[family.name] = family.type
+            labels = {*family._labelnames, *(k for one in family.samples for k in one.labels)}
+            facts |= {f"{family.name} label {label}": None for label in labels}
+    return facts
+
+
+def mqtt() -> Facts:
+    """Topics and Home Assistant entities of a node called ``cam1``, as a mock client sees them."""
+    from edgesdk.integrations.home_assistant import HomeAssistant
+    from edgesdk.sinks.mqtt import MqttSink
+
+    pool = mock.MagicMock(blind="", per_second=0, in_time=None)
+    snapshot = mock.MagicMock(pool=pool)
+    with mock.patch("paho.mqtt.client.Client") as make:
+        client, online = make.return_value, threading.Event()
+        client.publish.side_effect = lambda _, payload, **more: (
+            online.set() if payload == "online" else mock.DEFAULT
+        )
+        publisher = HomeAssistant("mqtt://localhost", "cam1", lambda: snapshot)
+        publisher.start()
+        client.on_connect(client, None, None, SimpleNamespace(is_failure=False), None)
+        online.wait(120)
+        publisher.close()
+    facts: Facts = {"sink": inspect.signature(MqttSink).parameters["topic"].default}
+    for verb in ("publish", "subscribe", "will_set"):
+        for call in getattr(client, verb).call_args_list:
+            topic = call.args[0]
+            facts[f"{verb} {topic}"] = None
+            if topic.endswith("/config"):
+                entities = json.loads(call.args[1])["cmps"].values()
+                facts |= {f"entity {one['uniq_id']}": one["p"] for one in entities}
+            if topic.endswith("/state"):
+                facts |= {f"{topic} field {key}": None for key in json.loads(call.args[1])}
+    return facts
+
+
+def c() -> Facts:
+    """Prototypes, constants and struct fields of the public headers, as they were compiled."""
+    from edgesdk.core._native import ffi, lib
+
+    facts: Facts = {}
+    for name in dir(lib):
+        value = getattr(lib, name)
+        facts[name] = value if isinstance(value, int) else ffi.typeof(value).cname
+    typedefs, structs, _ = ffi.list_types()
+    for name in (*typedefs, *(f"struct {name}" for name in structs)):
+        kind = ffi.typeof(name)
+        try:
+            ffi.new(f"{name} *")  # cffi aborts when asked for the fields of a type it has not used
+        except TypeError:  # opaque
+            continue
+        # Positions, not offsets: those differ between architectures.
+        for position, (field, about) in enumerate(getattr(kind, "fields", None) or ()):
+            if not field.lstrip("_").startswith(("reserved", "pad")):
+                facts[f"{kind.cname}.{field}"] = f"{position}: {about.type.cname}"
+    return facts
+
+
+def operators() -> Facts:
+    """Ids of all operators of the built-in programs and of ``applications.py``."""
+    import edgesdk
+    from edgesdk import programs
+    from edgesdk.models import ModelRegistry
+
+    own = runpy.run_path(str(Path(__file__).with_name("applications.py")))
+    registry = ModelRegistry()
+    mock_tasks = {"embedder": "embed", "backbone": "raw"}  # the catalogue has no such models
+
+    def resolve(name: str) -> Any:
+        if name not in mock_tasks:
+            return registry.resolve(name)
+        task = mock_tasks[name]
+        return SimpleNamespace(name=name, task=task, digest=name, labels={}, backbone=None)
+
+    facts: Facts = {}
+    for app in (*own.values(), *vars(programs).values()):
+        if isinstance(app, edgesdk.Application):
+            plan = edgesdk.compile_applications([(app, "door")], resolve)
+            facts |= {f"{app.name} {one.name} {one.id}": None for one in plan.operators}
+    return facts
+
+
+def documents() -> Facts:
+    """Keys of the configuration and of model cards, and fields of the JSON documents."""
+    from edgesdk.schemas import DOCUMENTS, schema
+
+    def fields(path: str, part: Facts, definitions: Facts) -> Iterator[str]:
+        if "$ref" in part:
+            name = part["$ref"].rpartition("/")[2]
+            rest = {key: value for key, value in definitions.items() if key != name}
+            yield from fields(path, definitions.get(name, {}), rest)
+        for key, value in part.get("properties", {}).items():
+            yield f"{path}.{key}"
+            yield from fields(f"{path}.{key}", value, definitions)
+        inner = [part.get(key) for key in ("items", "additionalProperties", "then")]
+        for value in (*inner, *part.get("anyOf", ()), *part.get("allOf", ())):
+            if isinstance(value, dict):
+                yield from fields(path, value, definitions)
+
+    schemas = {name: schema(name) for name in DOCUMENTS}
+    return {
+        f: None for name, one in schemas.items() for f in fields(name, one, one.get("$defs", {}))
+    }
+
+
+def environment() -> Facts:
+    """``EDGESDK_*`` variables that the source names, and entry points."""
+    import edgesdk
+
+    facts: Facts = {}
+    for file in Path(edgesdk.__file__).parent.rglob("*.py"):
+        facts |= dict.fromkeys(re.findall(r"\bEDGESDK_[A-Z_]*[A-Z]\b", file.read_text("utf-8")))
+    points = importlib.metadata.distribution("edgesdk").entry_points
+    return facts | {f"{point.group} {point.name}": None for point in points}
+
+
+PARTS: dict[str, Callable[[], Facts]] = {
+    part.__name__: part
+    for part in (python, commands, routes, metrics, mqtt, c, operators, documents, environment)
+}
+
+
+def describe(part: str, pinned: Iterable[str] = ()) -> Facts:
+    """Returns the facts of one of :data:`PARTS`; *pinned*: the names of an earlier description."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return python(pinned) if part == "python" else PARTS[part]()
+
+
+def breaks(released: Facts, now: Facts) -> list[str]:
+    """Returns one line for each fact of *released* that is removed or changed *now*."""
+    found = []
+    for name, was in released.items():
+        if name not in now:
+            found.append(f"{name}: removed")
+        elif isinstance(was, dict) and isinstance(now[name], dict):
+            found += [f"{name}: {problem}" for problem in _refused_calls(was, now[name])]
+        elif was is not None and was != now[name]:
+            found.append(f"{name}: was {was!r}, is {now[name]!r}")
+    return found
+
+
+def _refused_calls(was: Facts, now: Facts) -> Iterator[str]:
+    """Yields each way in which a call that *was* accepted fails or means something else *now*."""
+    before, after = (
+        [_PARAMETER.fullmatch(word).groups() for word in one["parameters"]] for one in (was, now)
+    )
+    matched = set()
+    for position, (kind, name, default) in enumerate(before):
+        if kind.startswith("*"):
+            fitting = [n for n, one in enumerate(after) if one[0] == kind]
+        elif kind == ":":
+            fitting = [n for n, one in enumerate(after) if one[:2] in ((":", name), ("", name))]
+        elif kind == "/":
+            fitting = [
+                n for n, one in enumerate(after) if n == position and one[0] in ("/", "", "*")
+            ]
+        else:
+            fitting = [n for n, one in enumerate(after) if n == position and one[:2] == ("", name)]
+        matched.update(fitting)
+        if not fitting:
+            yield f"parameter {name} is removed or moved"
+        elif default is not None and after[fitting[0]][0] != "*":
+            current = after[fitting[0]][2]
+            if current is None or default not in ("...", current):
+                yield f"the default of {name} was {default}, is {current or 'removed'}"
+    for position, (kind, name, default) in enumerate(after):
+        if position not in matched and default is None and not kind.startswith("*"):
+            yield f"new parameter {name} is required"
+    for flag in sorted(set(now.get("required", ())) - set(was.get("required", ()))):
+        yield f"{flag} is required"
+
+
+def main(parts: list[str]) -> None:
+    """Prints the description with one fact a line, which keeps diffs readable."""
+    sections = []
+    for part in parts or PARTS:
+        facts = sorted(describe(part).items())
+        lines = ",\n".join(f"  {json.dumps(name)}: {json.dumps(value)}" for name, value in facts)
+        sections.append(f'"{part}": {{\n{lines}\n}}')
+    print("{\n" + ",\n".join(sections) + "\n}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
