@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from edgesdk.durations import DURATION_FORM, parse_duration
+from edgesdk.durations import (
+    DURATION_FORM,
+    SPACE_FORM,
+    format_duration,
+    parse_duration,
+    parse_space,
+)
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.listen import MEMBER_LISTEN_FORM, parse_listen, parse_member_listen
 from edgesdk.toml import read_text
@@ -22,6 +29,8 @@ from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, nearest, read_struct
 
 log = logging.getLogger(__name__)
+
+_HOUR_NS = 3600 * 1_000_000_000
 
 
 class Duration(int):
@@ -97,9 +106,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[web]``: where metrics, health and previews are served, if anywhere."""
+    """Describes ``[web]``: where metrics, health and previews are served, if anywhere.
+
+    *require_token*: every client needs the token in ``web.token`` of the state directory, on every
+    route.
+    """
 
     listen: ListenAddress | None = None
+    require_token: Flag = False
 
 
 class OutboxConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,18 +145,16 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[history]``: where the past is kept. Nothing is kept without it.
+    """Describes ``[history]``: where recordings and results are stored. Without it nothing is.
 
-    *path*: a folder. *results*: for how long results are kept, a year if not said; video and the
-    values of models stay for as long as ``[cameras.NAME] keep`` says. *free*: when less of the disk
-    is free, the oldest video goes first.
+    *path*: a folder. *results*: the retention period of results, a year by default; that of video
+    and model outputs is ``[cameras.NAME] keep``. *free*: a percentage or a size; while less of the
+    disk is free, this node's oldest video is deleted.
     """
 
     path: Folder
     results: Duration | None = None
-    free: Annotated[
-        str, Meta(pattern=r"^[0-9]{1,2}(\.[0-9]+)?%\Z", description='a share, such as "5%"')
-    ] = "5%"
+    free: Annotated[str, _text(SPACE_FORM, 100)] = "5%"
 
 
 class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -273,13 +285,29 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
     config = read_struct(
         text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=_check
     )
-    if config.cluster is not None and config.cluster.data is not None:
-        log.warning(
-            "%s: [cluster] data is deprecated and ignored, and can be left out: "
-            "frame groups use the port of [cluster] listen",
-            file,
-        )
+    for warning in _warnings(config):
+        log.warning("%s: %s", file, warning)
     return config if directory is None else join_paths(config, directory)
+
+
+def _warnings(config: Config) -> Iterator[str]:
+    """Yields settings that are valid, and probably not what their author meant."""
+    if config.cluster is not None and config.cluster.data is not None:
+        yield (
+            "[cluster] data is deprecated and ignored, and can be left out: "
+            "frame groups use the port of [cluster] listen"
+        )
+    periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
+    if config.history is not None:
+        periods["history.results"] = config.history.results
+    for key, period in periods.items():
+        if period is not None and config.history is None:
+            yield f"{key} has no effect without a [history] table: nothing is recorded"
+        elif period is not None and period < _HOUR_NS:
+            yield (
+                f"{key} is {format_duration(period)}, a retention period of under an hour: "
+                '"m" means minutes, not months; for six months write "183d"'
+            )
 
 
 def read_value(kind: type[Any], value: Any) -> Any:
@@ -311,6 +339,11 @@ def _check(config: Config, mistakes: Mistakes) -> None:
                 parse_member_listen(address)
             except UsageError:
                 mistakes.add_value(path, address, MEMBER_LISTEN_FORM)
+    if config.history is not None:
+        try:
+            parse_space(config.history.free)
+        except ValueError:
+            mistakes.add_value(("history", "free"), config.history.free, SPACE_FORM)
     for name, camera in config.cameras.items():
         if wrong := _wrong_source(camera.uri):
             mistakes.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")

@@ -1,33 +1,83 @@
-"""Durations as people write them: ``"500ms"``, ``"1.5s"``, ``"2m"``."""
+"""Parses times, durations and sizes as people type them, and refuses what is ambiguous.
+
+Every flag and configuration key that takes one of them is read here. Each parser raises ValueError
+with a message that begins with "expected"; the caller adds the name and the value.
+"""
 
 from __future__ import annotations
 
 import re
+import unicodedata
+from datetime import date, datetime, time, timedelta, timezone
+from fractions import Fraction
+from typing import NamedTuple
 
 DURATION_FORM = 'a duration such as "500ms", "1.5s" or "2m"'
+SIZE_FORM = 'a size such as "500MB" or "50GB"'
+SPACE_FORM = 'a percentage below 100 such as "5%", or a size such as "50GB"'
+TIME_FORM = (
+    'a time such as "2026-12-17 15:26", "yesterday 15:26" or "now", or a time ago such as "7d"'
+)
 
+_SECOND = 1_000_000_000
+_DAY = 86_400 * _SECOND
+_LONGEST_TEXT = 100
 _NANOSECONDS = {
-    "ns": 1,
-    "us": 1_000,
-    "ms": 1_000_000,
-    "s": 1_000_000_000,
-    "m": 60_000_000_000,
-    "min": 60_000_000_000,
-    "h": 3_600_000_000_000,
-    "d": 86_400_000_000_000,
-    "y": 365 * 86_400_000_000_000,
+    name: nanoseconds
+    for names, nanoseconds in {
+        "ns": 1,
+        "us μs": 1_000,
+        "ms msec millisecond milliseconds": 1_000_000,
+        "s sec secs second seconds": _SECOND,
+        "m min mins minute minutes": 60 * _SECOND,
+        "h hr hrs hour hours": 3600 * _SECOND,
+        "d day days": _DAY,
+        "w wk week weeks": 7 * _DAY,
+        "y yr year years": 365 * _DAY,
+    }.items()
+    for name in names.split()
 }
-_FORM = re.compile(r"\s*(?P<whole>[0-9]{1,12})(?:\.(?P<part>[0-9]{1,9}))?\s*(?P<unit>[a-z]+)\s*")
+_BYTES = {"b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgt", 1)
+    for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024), ("", 1024))
+}
+# A comma before exactly three digits may separate thousands, so it is no decimal comma.
+_NUMBER = r"[0-9]{1,12}(?:\.[0-9]{1,9}|,(?![0-9]{3}(?![0-9]))[0-9]{1,9})?"
+_TERM = re.compile(rf"({_NUMBER}) ?([^\W\d_]+)(?:,? (?:and )?(?=[0-9]))?")
+
+
+def _normalised(text: str) -> str:
+    """Returns *text* with single plain spaces: browsers put narrow no-break ones into times."""
+    if len(text) > _LONGEST_TEXT:
+        return ""
+    return " ".join(unicodedata.normalize("NFKC", text).split())
+
+
+def _number(text: str) -> Fraction:
+    return Fraction(text.replace(",", "."))
 
 
 def parse_duration(text: str) -> int:
-    """Converts *text* to nanoseconds. Raises ValueError that says what was expected."""
-    found = _FORM.fullmatch(text)
-    unit = _NANOSECONDS.get(found["unit"]) if found else None
-    if found is None or unit is None:
+    """Converts ``"500ms"``, ``"7 days"`` or ``"1h30m"`` to nanoseconds. A year has 365 days."""
+    rest, total = _normalised(text), Fraction(0)
+    units: list[int] = []
+    while found := _TERM.match(rest):
+        name = found[2].lower()
+        if found[2] == "M" or name in ("mo", "mon", "month", "months"):
+            raise ValueError(
+                f'expected {DURATION_FORM}; months differ in length, so write days ("30d"), and '
+                'write minutes as "m"'
+            )
+        unit = _NANOSECONDS.get(name)
+        if unit is None or (units and unit >= units[-1]):
+            break
+        units.append(unit)
+        total += _number(found[1]) * unit
+        rest = rest[found.end() :]
+    if rest or not units:
         raise ValueError(f"expected {DURATION_FORM}")
-    part = found["part"] or ""
-    return int(found["whole"] + part) * unit // int("1" + "0" * len(part))
+    return int(total)
 
 
 def format_duration(nanoseconds: int) -> str:
@@ -36,3 +86,177 @@ def format_duration(nanoseconds: int) -> str:
         if nanoseconds and nanoseconds % _NANOSECONDS[unit] == 0:
             return f"{nanoseconds // _NANOSECONDS[unit]}{unit}"
     return f"{nanoseconds}ns"
+
+
+def format_period(nanoseconds: int) -> str:
+    """Formats a long duration, in days where that is exact: ``"30d"``."""
+    days, rest = divmod(nanoseconds, _DAY)
+    return f"{days}d" if days and not rest else format_duration(nanoseconds)
+
+
+def parse_size(text: str) -> int:
+    """Converts ``"50GB"`` to bytes. kB to TB are powers of 1000; KiB to TiB, and K to T as ``df``
+    prints them, are powers of 1024."""
+    found = re.fullmatch(rf"({_NUMBER}) ?([a-z]+)", _normalised(text).lower())
+    if found is None or found[2] not in _BYTES:
+        raise ValueError(f"expected {SIZE_FORM}")
+    if re.fullmatch(r"[1-9][0-9]{0,2}\.000", found[1]):
+        raise ValueError(f"expected {SIZE_FORM}, without a thousands separator")
+    return int(_number(found[1]) * _BYTES[found[2]])
+
+
+def format_size(size: int) -> str:
+    """Formats bytes for people: ``"1.5 GB"``."""
+    for unit in ("TB", "GB", "MB", "kB"):
+        if size >= _BYTES[unit.lower()]:
+            return f"{size / _BYTES[unit.lower()]:.1f} {unit}"
+    return f"{size} B"
+
+
+class DiskSpace(NamedTuple):
+    """An amount of disk space: a *share* of the disk (0 to 1), or a *size* in bytes."""
+
+    share: float = 0.0
+    size: int = 0
+
+    def of(self, total: int) -> int:
+        """Returns the amount in bytes on a disk of *total* bytes."""
+        return max(self.size, round(self.share * total))
+
+    def __str__(self) -> str:
+        return format_size(self.size) if self.size else f"{self.share * 100:g}%"
+
+
+def parse_space(text: str) -> DiskSpace:
+    """Converts ``"5 %"`` or ``"50GB"`` to an amount of disk space."""
+    found = re.fullmatch(rf"({_NUMBER}) ?%", _normalised(text))
+    if found and _number(found[1]) < 100:
+        return DiskSpace(share=float(_number(found[1]) / 100))
+    try:
+        return DiskSpace(size=parse_size(text))
+    except ValueError:
+        raise ValueError(f"expected {SPACE_FORM}") from None
+
+
+# The web UI shows dates in the browser's language. These are the beginnings of the months' names
+# in English, German, French, Spanish, Italian, Portuguese and Dutch, without accents.
+_MONTHS = (
+    "jan ene gen",
+    "feb fev",
+    "mar mrt maa",
+    "apr avr abr",
+    "may mai mag mei",
+    "jun juin giu",
+    "jul juil lug",
+    "aug aou ago",
+    "sep set",
+    "oct okt ott out",
+    "nov",
+    "dec dez dic",
+)
+_YEAR, _DAY_OF_MONTH = r"(?P<year>[0-9]{4})", r"(?P<day>[0-9]{1,2})"
+_MONTH, _MONTH_NAME = r"(?P<month>[0-9]{1,2})", r"(?P<name>[a-z]{3,10})\.?"
+_DATES = (
+    r"(?P<word>today|yesterday)",
+    rf"{_YEAR}(?P<mark>[-/.]){_MONTH}(?P=mark){_DAY_OF_MONTH}",
+    rf"{_YEAR}(?P<month>[0-9]{{2}})(?P<day>[0-9]{{2}})",
+    rf"{_DAY_OF_MONTH}\. ?{_MONTH}\. ?{_YEAR}",
+    rf"(?P<first>[0-9]{{1,2}})(?P<mark>[-/])(?P<second>[0-9]{{1,2}})(?P=mark){_YEAR}",
+    rf"{_MONTH_NAME} {_DAY_OF_MONTH},? {_YEAR}",
+    rf"{_DAY_OF_MONTH}\.? (?:de )?{_MONTH_NAME},? (?:de )?{_YEAR}",
+)
+_AFTER_DATE = r"(?:(?:,? (?:at |a |um |klo |kl\. )?|[t_,])(?P<clock>.+))?"
+_CLOCK = re.compile(
+    r"(?P<hour>[0-9]{1,2})"
+    r"(?:(?P<mark>[:.]?)(?P<minute>[0-9]{2})"
+    r"(?:(?P=mark)(?P<second>[0-9]{2})(?:[.,](?P<fraction>[0-9]{1,9}))?)?)?"
+    r"(?: ?(?P<half>[ap])\.? ?m\.?)?"
+    r"(?: ?(?P<utc>z|utc|gmt))?"
+    r"(?: ?(?P<sign>[+-])(?P<hours>[0-9]{2})(?::?(?P<minutes>[0-5][0-9]))?)?"
+)
+
+
+def parse_time(text: str, now_ns: int) -> int:
+    """Returns the instant that *text* names, in nanoseconds since 1970.
+
+    It is ``now``, a time ago (``7d``, ``2 hours ago``), a date, a time of today, or a date and a
+    time. A date alone means its beginning. Times are local unless they end in ``Z`` or an offset.
+    """
+    written = _normalised(text)
+    if written.lower() == "now":
+        return now_ns
+    ago = re.sub(r"(?i)^(?:now ?)?- ?| ago$", "", written)
+    plain = "".join(
+        c for c in unicodedata.normalize("NFD", written.lower()) if not unicodedata.combining(c)
+    )
+    try:
+        today = datetime.fromtimestamp(now_ns // _SECOND).date()
+        for form in _DATES:
+            if found := re.fullmatch(form + _AFTER_DATE, plain):
+                day = _date(found.groupdict(), today)
+                if found["clock"] is None:
+                    return round(datetime.combine(day, time()).timestamp()) * _SECOND
+                return _instant(day, found["clock"])
+        if re.match(r"[0-9]{1,2}(:|\.[0-9]{2}$| ?[ap]\.?m)", plain):
+            return _instant(today, plain)
+        # Recordings do not predate 1970, and "100y" must stay a valid way to say "everything".
+        return max(0, now_ns - parse_duration(ago))
+    except _Ambiguous as error:
+        raise ValueError(f"expected an unambiguous time: {error}") from None
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(f"expected {TIME_FORM}") from None
+
+
+def format_time(utc_ns: int) -> str:
+    """Formats an instant in local time with its offset, in a form that :func:`parse_time` reads."""
+    return datetime.fromtimestamp(utc_ns // _SECOND, timezone.utc).astimezone().isoformat(" ")
+
+
+class _Ambiguous(Exception):
+    """Says which readings a text has, and how to write each."""
+
+
+def _date(parts: dict[str, str | None], today: date) -> date:
+    if word := parts.get("word"):
+        return today - timedelta(days=int(word == "yesterday"))
+    year, month, day, first, second = (
+        int(parts.get(name) or 0) for name in ("year", "month", "day", "first", "second")
+    )
+    if name := parts.get("name"):
+        fitting = (n for n, names in enumerate(_MONTHS, 1) if name.startswith(tuple(names.split())))
+        month = next(fitting, 0)
+    elif first:
+        month, day = sorted((first, second))
+        if month != day <= 12:
+            raise _Ambiguous(f"write {date(year, month, day)} or {date(year, day, month)}")
+    return date(year, month, day)
+
+
+def _instant(day: date, clock: str) -> int:
+    found = _CLOCK.fullmatch(clock)
+    if found is None or (found["mark"] == "" and len(found["hour"]) == 1):
+        raise ValueError(clock)
+    if found["mark"] == "." and found["second"] is None:
+        raise _Ambiguous(
+            f"a dot may mean a fraction of an hour; write {found['hour']}:{found['minute']}"
+        )
+    hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
+    if found["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(clock)
+        hour = hour % 12 + 12 * (found["half"] == "p")
+    if (hour, minute, second) == (24, 0, 0):
+        day, hour = day + timedelta(days=1), 0
+    at = datetime.combine(day, time(hour, minute, second))
+    if found["utc"] or found["sign"]:
+        offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))
+        at = at.replace(tzinfo=timezone(-offset if found["sign"] == "-" else offset))
+    early, late = (round(at.replace(fold=fold).timestamp()) * _SECOND for fold in (0, 1))
+    if early < late:
+        raise _Ambiguous(
+            f"{at} occurs twice, as daylight saving time ends; write "
+            f'"{format_time(early)}" or "{format_time(late)}"'
+        )
+    if early > late:
+        raise _Ambiguous(f"{at} is skipped, as daylight saving time begins; add a UTC offset")
+    return early + int((found["fraction"] or "").ljust(9, "0"))

@@ -15,7 +15,7 @@ import numpy as np
 import typer
 
 from edgesdk import __version__
-from edgesdk.cli.options import Json
+from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import BackendUnavailable, EdgeError, ModelInvalid, UsageError
 from edgesdk.inference import (
     Backend,
@@ -113,7 +113,7 @@ def bench(
         str, typer.Option("--precision", help="exact (float32 stays so) or fast.")
     ] = "exact",
     seconds: Annotated[
-        float, typer.Option("--seconds", min=0.01, max=600, help="Seconds for each measurement.")
+        float, duration_option("--seconds", least=0.01, most=600, help="Time for each measurement.")
     ] = 2.0,
     as_json: Json = False,
 ) -> None:

@@ -13,7 +13,7 @@ import msgspec
 import typer
 
 from edgesdk.cli.display import answer
-from edgesdk.cli.options import Bundle, Json, Peers
+from edgesdk.cli.options import Bundle, Json, Peers, duration_option
 from edgesdk.errors import ClusterError, UsageError
 from edgesdk.records import print_line
 
@@ -38,7 +38,12 @@ Folder = Annotated[
     Path | None,
     typer.Option("--dir", help="The operator's folder; default: $EDGESDK_CLUSTER, or here."),
 ]
-Days = Annotated[int, typer.Option(help="Days until the certificate expires.")]
+Days = Annotated[
+    int,
+    duration_option(
+        unit="d", whole=True, help="Days until the certificate expires, or such as 2y."
+    ),
+]
 Out = Annotated[
     Path | None, typer.Option(help="File to write; default: NAME.bundle in the operator's folder.")
 ]

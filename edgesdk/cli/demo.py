@@ -23,7 +23,7 @@ from edgesdk.cli.demo_scenes import MODEL, SCENES, film, picture_of
 from edgesdk.cli.display import console, fetching, progress_display
 from edgesdk.cli.interrupts import in_background, interrupts
 from edgesdk.cli.member_table import members_table
-from edgesdk.cli.options import Json, WebAddress
+from edgesdk.cli.options import Json, WebAddress, duration_option
 from edgesdk.cluster.status import SilentMember
 from edgesdk.errors import Cancelled, EdgeError, SinkError
 from edgesdk.records import (
@@ -55,12 +55,11 @@ def demo(
     ] = Path(),
     duration: Annotated[
         float,
-        typer.Option(
+        duration_option(
             "--duration",
-            metavar="S",
-            min=1,
-            max=3600,
-            help="Seconds to watch: half of them with the cluster, half without.",
+            least=1,
+            most=3600,
+            help="How long to watch: half of it with the cluster, half without.",
         ),
     ] = 40.0,
     real: Annotated[

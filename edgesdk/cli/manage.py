@@ -18,7 +18,16 @@ from typer import Argument, Option
 
 from edgesdk.cli.cluster import operator_of
 from edgesdk.cli.interrupts import in_background, interrupts
-from edgesdk.cli.options import Bundle, Driver, Image, Json, Peers, Region, WheelAddress
+from edgesdk.cli.options import (
+    Bundle,
+    Driver,
+    Image,
+    Json,
+    Peers,
+    Region,
+    WheelAddress,
+    duration_option,
+)
 from edgesdk.cli.plan import problem_and_input
 from edgesdk.cluster.discovery import parse_address
 from edgesdk.cluster.pki import Credentials
@@ -63,12 +72,10 @@ def manage(
     budget: Annotated[
         float | None, Option(metavar="USD", help="Spend at most this in total.")
     ] = None,
-    period: Annotated[
-        float, Option(metavar="S", help="Seconds between checks of the fleet.")
-    ] = 10.0,
+    period: Annotated[float, duration_option(help="Time between checks of the fleet.")] = 10.0,
     duration: Annotated[
         float | None,
-        Option(metavar="S", help="End S seconds after the first stream runs; give back machines."),
+        duration_option(help="End this long after the first stream runs; give back machines."),
     ] = None,
     folder: Annotated[
         Path, Option(metavar="DIR", help="Folder for local agents and bundles.")
@@ -88,7 +95,7 @@ def manage(
     region: Region = None,
     image: Image = None,
     wheel: WheelAddress = None,
-    seconds: Annotated[float, Option(metavar="S", help="Seconds to plan at most.")] = 5.0,
+    seconds: Annotated[float, duration_option(help="How long to plan at most.")] = 5.0,
     as_json: Json = False,
 ) -> None:
     """Carry a plan out on machines, watch them, migrate, scale. A dry run without --apply.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
-from typer import Option
+from typer import BadParameter, Option
+
+from edgesdk.durations import DURATION_FORM, parse_duration
 
 __all__ = [
     "Bundle",
@@ -22,7 +25,43 @@ __all__ = [
     "Verbose",
     "WebAddress",
     "WheelAddress",
+    "duration_option",
 ]
+
+
+def duration_option(
+    *names: str,
+    help: str,
+    unit: str = "s",
+    least: float = -math.inf,
+    most: float = math.inf,
+    whole: bool = False,
+) -> Any:
+    """Declares an option that takes a duration such as ``10m``, or a plain number of *unit*.
+
+    The command receives a number of *unit* from *least* to *most*; an integer if *whole*.
+    """
+
+    def read(text: Any) -> float:
+        try:
+            value = float(text)
+        except ValueError:
+            try:
+                value = parse_duration(text) / parse_duration(f"1{unit}")
+            except ValueError as error:
+                raise BadParameter(str(error)) from None
+        if math.isnan(value):
+            raise BadParameter(f"expected {DURATION_FORM}")
+        if whole and not value.is_integer():
+            raise BadParameter(f"it should be a whole multiple of 1{unit}")
+        if value < least:
+            raise BadParameter(f"it should be at least {least:g}{unit}")
+        if value > most:
+            raise BadParameter(f"it should be at most {most:g}{unit}")
+        return int(value) if whole else value
+
+    return Option(*names, parser=read, metavar="DURATION", help=help)
+
 
 Json = Annotated[bool, Option("--json", help="Print one JSON document, and nothing else.")]
 Verbose = Annotated[bool, Option("--verbose", "-v", help="Log more.")]

@@ -13,7 +13,7 @@ import msgspec
 from typer import Argument, Exit, Option
 
 from edgesdk.cli.display import console
-from edgesdk.cli.options import Json
+from edgesdk.cli.options import Json, duration_option
 from edgesdk.cli.plan_output import draw_what_if, show_plan, show_what_if
 from edgesdk.config import NodeConfig
 from edgesdk.errors import ConfigError, EdgeError, PlanError, UsageError
@@ -64,7 +64,7 @@ def plan(
         list[str] | None, Option(metavar="ID", help="With --replan: a machine that is gone.")
     ] = None,
     seconds: Annotated[
-        float, Option(min=0.1, max=86400, help="How long to search at most.")
+        float, duration_option(least=0.1, most=86400, help="How long to search at most.")
     ] = 30.0,
     gap: Annotated[float, Option(min=0, max=1, help="Stop this near to the lower bound.")] = 0.0,
     what_if: Annotated[

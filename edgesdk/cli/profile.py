@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 from typer import Argument, Option
 
-from edgesdk.cli.options import Cameras, ConfigFile, HistoryFolder, Json, Until
+from edgesdk.cli.options import Cameras, ConfigFile, HistoryFolder, Json, Until, duration_option
 from edgesdk.cli.run import named_cameras, run_settings
 from edgesdk.config import NodeConfig, load_config
 from edgesdk.errors import UsageError
@@ -33,7 +33,9 @@ def profile(
         list[float] | None,
         Option(metavar="R", help="Frames a second to measure at; repeatable. [5, 10]"),
     ] = None,
-    seconds: Annotated[int, Option(metavar="S", help="Seconds of each run, after warming up.")] = 6,
+    seconds: Annotated[
+        int, duration_option(whole=True, help="Length of each run, after warming up.")
+    ] = 6,
     most: Annotated[int, Option(metavar="N", help="Cameras at once, at most.")] = 4,
     at: Annotated[
         Texts, Option(metavar="FPS@WxH", help="Predict one stream's needs at this rate and size.")

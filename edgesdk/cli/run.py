@@ -20,6 +20,7 @@ from edgesdk.cli.options import (
     Until,
     Verbose,
     WebAddress,
+    duration_option,
 )
 from edgesdk.errors import CaptureError, SinkError, UsageError
 
@@ -41,7 +42,8 @@ def run(
     config: ConfigFile = None,
     out: ResultsFile = None,
     duration: Annotated[
-        float | None, typer.Option("--duration", metavar="S", help="End after S seconds.")
+        float | None,
+        duration_option("--duration", help="End after this time, such as 90 (seconds) or 10m."),
     ] = None,
     frames: Annotated[
         int | None, typer.Option("--frames", metavar="N", help="End after N frames of each camera.")

@@ -12,7 +12,7 @@ from rich.table import Table
 from typer import Option
 
 from edgesdk.cli.display import progress_display
-from edgesdk.cli.options import Json
+from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import UsageError
 from edgesdk.records import print_line
 from edgesdk.sim.report import SimDocument, report
@@ -31,9 +31,13 @@ def sim(
     seed: Annotated[Whole, Option(help="Seed of the random numbers. [1]")] = None,
     case: Annotated[str, Option(metavar="CASE", help="A named variation.")] = "reference",
     oracle: Annotated[bool, Option(help="Run the omniscient dispatcher too.")] = True,
-    duration: Annotated[Number, Option(help="Seconds. [40]")] = None,
-    warm_up: Annotated[Number, Option(help="Seconds at the start that do not count. [4]")] = None,
-    deadline: Annotated[Number, Option(help="In ms after the oldest capture. [1000]")] = None,
+    duration: Annotated[Number, duration_option(help="Seconds. [40]")] = None,
+    warm_up: Annotated[
+        Number, duration_option(help="Seconds at the start that do not count. [4]")
+    ] = None,
+    deadline: Annotated[
+        Number, duration_option(unit="ms", help="In ms after the oldest capture. [1000]")
+    ] = None,
     group: Annotated[Whole, Option(help="Frames in a group. [4]")] = None,
     fps: Annotated[Number, Option(help="Frames a second of a camera. [15]")] = None,
     frame_bytes: Annotated[Whole, Option(help="Bytes of a frame on the wire. [60000]")] = None,
@@ -46,16 +50,22 @@ def sim(
         bool | None,
         Option("--behind-data/--fair-queues", help="Send control messages behind frames."),
     ] = None,
-    burst: Annotated[Number, Option(help="Mean seconds of a burst of motion. [8]")] = None,
+    burst: Annotated[Number, duration_option(help="Mean seconds of a burst of motion. [8]")] = None,
     duty: Annotated[Number, Option(help="Share of the time with motion. [0.4]")] = None,
     correlation: Annotated[Number, Option(help="Cameras with their region's bursts. [0]")] = None,
     diurnal: Annotated[Number, Option(help="Swing of the duty over a minute. [0]")] = None,
     crash_share: Annotated[Number, Option(help="Nodes that crash at once. [0]")] = None,
-    crash_at: Annotated[Number, Option(help="Second at which they crash. [20]")] = None,
+    crash_at: Annotated[Number, duration_option(help="Second at which they crash. [20]")] = None,
     crashes: Annotated[Number, Option(help="Random crashes of a node per minute. [0]")] = None,
-    repair: Annotated[Number, Option(help="Seconds a crash lasts; 0: for good. [0]")] = None,
-    shift_at: Annotated[Number, Option(help="Second of the model shift; 0: none. [0]")] = None,
-    gossip: Annotated[Number, Option(help="Seconds between digests; 0: its own. [0]")] = None,
+    repair: Annotated[
+        Number, duration_option(help="Seconds a crash lasts; 0: for good. [0]")
+    ] = None,
+    shift_at: Annotated[
+        Number, duration_option(help="Second of the model shift; 0: none. [0]")
+    ] = None,
+    gossip: Annotated[
+        Number, duration_option(help="Seconds between digests; 0: its own. [0]")
+    ] = None,
     accuracy: Annotated[
         Number, Option(help="Let busy nodes be less exact too, down to this accuracy, such as 0.8.")
     ] = None,

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from edgesdk.cli.cluster import cluster_headline, status_collector
 from edgesdk.cli.member_table import load_bar, members_table, share
-from edgesdk.cli.options import Bundle, Peers
+from edgesdk.cli.options import Bundle, Peers, duration_option
 from edgesdk.errors import UsageError
 from edgesdk.snapshot import PoolDocument, PoolView
 
@@ -40,10 +40,8 @@ def top(
     peer: Peers = None,
     duration: Annotated[
         float | None,
-        typer.Option(
-            "--duration",
-            metavar="S",
-            help="End after S seconds; default: 1 in a pipe, else never.",
+        duration_option(
+            "--duration", help="End after this time; default: 1s in a pipe, else never."
         ),
     ] = None,
     as_json: Annotated[

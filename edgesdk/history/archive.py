@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import shutil
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timezone
@@ -16,7 +15,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.recorder import FRAME_ROW, FRAMES_FILE, video_name
 from edgesdk.capture.recording_reader import SELECTED_ROW
-from edgesdk.durations import parse_duration
+from edgesdk.durations import parse_time
 from edgesdk.errors import UsageError
 from edgesdk.files import write_atomically
 from edgesdk.history.values import VALUES_FILE, last_incarnation
@@ -29,26 +28,15 @@ HOUR_NS = 3600 * SECOND
 # A file of video belongs to the hour in which it begins, and may last beyond it; those that others
 # have recorded last up to an hour.
 _OVERLAP_NS = HOUR_NS
-_MOMENT_FORM = 'a moment such as "2026-12-17 15:26", or a time ago such as "7d" or "90m"'
 
 
 def parse_moment(text: str, now_ns: int) -> int:
-    """Returns the instant that *text* names, in nanoseconds since 1970.
-
-    It is a time ago (``7d``), or a local date and time; a date with ``Z`` or an offset is meant so.
-    Raises UsageError.
-    """
-    if re.fullmatch(r"\s*[\d.]+\s*[a-z]+\s*", text):
-        try:
-            return now_ns - parse_duration(text)
-        except ValueError:
-            raise UsageError(f"{text!r}: expected {_MOMENT_FORM}") from None
-    written = text.strip()
+    """Returns the instant that *text* names, as :func:`edgesdk.durations.parse_time` does. Raises
+    UsageError."""
     try:
-        at = datetime.fromisoformat(written[:-1] + "+00:00" if written.endswith("Z") else written)
-        return round(at.timestamp() * 1000) * 1_000_000
-    except (ValueError, OverflowError, OSError):
-        raise UsageError(f"{text!r}: expected {_MOMENT_FORM}") from None
+        return parse_time(text, now_ns)
+    except ValueError as error:
+        raise UsageError(f"{text!r}: {error}") from None
 
 
 class Hour(NamedTuple):

@@ -351,7 +351,7 @@ def test_an_applications_cameras_are_chosen_by_a_question() -> None:
     assert found == {"one_a_place": ("door", "gate"), "wrong": ("gate",), "late": ()}
 
 
-@pytest.mark.parametrize("text", ["yesterday", "7", "2026-13-01", "", "99999999999999d"])
+@pytest.mark.parametrize("text", ["some day", "7", "2026-13-01", "", "99999999999999d"])
 def test_a_moment_that_is_none_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(UsageError, match="7d"):
         parse_moment(text, 10**18)
