@@ -22,18 +22,20 @@ _CONNECT_S = 5.0
 _ANSWER_S = 10.0
 _POST_S = 30.0
 _LONGEST_RETRY_AFTER_S = 300.0
-_TRY_AGAIN = (408, 425, 429)
+# Only these are about the content (RFC 9110, 15.5). Any other 4xx is about the address, the
+# credentials or the method, and would discard the whole outbox while a proxy restarts.
+_REFUSES_RECORD = (400, 409, 413, 422)
 
 
 class WebhookSink(Sink):
     """Posts records to *url*, up to *batch* at a time: ``{"schema": 1, "records": [...]}``.
 
-    A 2xx answer is an acknowledgement. A 4xx other than 408, 425 and 429 refuses for good: a
-    batch is halved until the record it is about is found, which is discarded and counted.
-    Anything else is tried again, after ``Retry-After`` if the server names it. Redirections are
-    not followed. A user and password in *url* become basic authentication; *headers* are sent
-    along, and never shown. Records wait in the file *outbox*. Raises UsageError for a URL that
-    cannot mean anything, SinkError where the outbox is in use.
+    A 2xx answer is an acknowledgement. 400, 409, 413 and 422 reject the content: the batch is
+    halved until the rejected record is found, which is discarded and counted. Anything else,
+    including 401, 403 and 404, is retried with backoff, or after ``Retry-After`` if the server
+    sends it. Redirects are not followed. A user and password in *url* become basic authentication;
+    *headers* are sent along, and never shown. Records wait in the file *outbox*. Raises UsageError
+    for an invalid URL, SinkError where the outbox is in use.
     """
 
     def __init__(
@@ -141,7 +143,7 @@ class _WebhookWriter(RecordWriter):
         if 200 <= status < 300:
             return None
         text = f"the server answers {status} {httpx.codes.get_reason_phrase(status)}".rstrip()
-        if 400 <= status < 500 and status not in _TRY_AGAIN:
+        if status in _REFUSES_RECORD:
             return text
         if 300 <= status < 400:
             there = redact_url(headers.get("Location", "nowhere"))

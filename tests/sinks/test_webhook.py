@@ -66,13 +66,28 @@ def test_what_the_server_refuses_for_good_is_found_discarded_and_counted(hook, r
 def test_a_server_that_refuses_everything_is_logged_once_not_for_each_record(
     hook, receiver, record, caplog
 ):
-    receiver.answer = lambda records: (404, {})
+    receiver.answer = lambda records: (400, {})
     sink = hook(batch=1)
     for sequence in range(50):
         sink.put(record(sequence))
     assert sink.flush(10)
     assert sink.stats().discarded == 50
     assert len([r for r in caplog.records if r.name == "edgesdk.sinks"]) == 1
+
+
+@pytest.mark.parametrize("status", [401, 403, 404, 405, 407, 410, 415, 421])
+def test_an_error_about_the_endpoint_keeps_the_outbox(hook, receiver, record, eventually, status):
+    receiver.answer = lambda records: (status, {})
+    sink = hook()
+    for sequence in range(40):
+        sink.put(record(sequence))
+    eventually(lambda: sink.stats().state == "retrying")
+    stats = sink.stats()
+    assert (stats.pending, stats.discarded) == (40, 0)
+    assert str(status) in stats.last_error
+    receiver.answer = lambda records: (200, {})
+    assert sink.flush(PATIENCE)
+    assert receiver.sequences == list(range(40))
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
