@@ -19,7 +19,7 @@ import httpx
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_header
 from edgesdk.capture.login import CameraLogin, challenges
 from edgesdk.capture.picture import CameraRefusal, DecodedPicture, FrameConverter, Silent
-from edgesdk.capture.private_network import refuse_private
+from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.errors import CaptureError
@@ -75,7 +75,6 @@ class CameraClient:
     ) -> None:
         parts = split_url(url)
         self._timeout = timeout
-        self._private = private
         self._login: CameraLogin | None = None
         if parts.username or parts.password:
             self._login = CameraLogin(unquote(parts.username or ""), unquote(parts.password or ""))
@@ -88,7 +87,7 @@ class CameraClient:
         self._client = httpx.Client(
             # Cameras are in the LAN: no proxy of the environment, nor a login of ~/.netrc.
             trust_env=False,
-            transport=_Transport(self._trusted),
+            transport=_Transport(self._trusted, private=private),
             timeout=httpx.Timeout(timeout, read=2 * timeout),
             headers={
                 "User-Agent": "edgesdk",
@@ -132,11 +131,9 @@ class CameraClient:
 
     def _follow(self) -> httpx.Response:
         request: httpx.Request | None = self._client.build_request("GET", self._url)
-        with _Deadline(self._timeout, private=self._private) as deadline:
+        with _Deadline(self._timeout) as deadline:
             for _ in range(REDIRECTS_MAX + 1):
                 assert request is not None
-                if not self._private:
-                    refuse_private(request.url.host)
                 request.extensions = {**request.extensions, "connected": deadline.watch}
                 if self._load_authorities and request.url.scheme == "https":
                     # Not before: it takes as long as all else up to the first picture.
@@ -168,10 +165,14 @@ class CameraClient:
 
 class _Transport(httpx.BaseTransport):
     """Sends httpx's requests by Python's own client, which takes headers as browsers and curl do:
-    httpx's refuses an answer for a blank before a colon, or two lengths."""
+    httpx's refuses an answer for a blank before a colon, or two lengths.
 
-    def __init__(self, trusted: ssl.SSLContext) -> None:
+    Every request, redirected ones too, connects here; not *private*: to public addresses only.
+    """
+
+    def __init__(self, trusted: ssl.SSLContext, *, private: bool) -> None:
         self._trusted = trusted
+        self._private = private
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """See :class:`httpx.BaseTransport`. Errors of the connection are raised as OSError."""
@@ -182,7 +183,10 @@ class _Transport(httpx.BaseTransport):
         place = url.host, url.port or (443 if secure else 80)
         connection = http.client.HTTPConnection(*place)
         connection.response_class = _Answer
-        connection.sock = socket.create_connection(place, limits["connect"])
+        if self._private:
+            connection.sock = socket.create_connection(place, limits["connect"])
+        else:
+            connection.sock = connect_checked(place, limits["connect"], refuse_private)
         try:
             request.extensions["connected"](connection.sock)
             if secure:
@@ -256,13 +260,9 @@ def _kind(response: httpx.Response) -> str:
 
 
 class _Deadline:
-    """Ends an exchange that takes too long as a whole: httpx bounds each wait, not their sum.
+    """Ends an exchange that takes too long as a whole: httpx bounds each wait, not their sum."""
 
-    Not *private*: also one whose host, asked again for its address, names a private one.
-    """
-
-    def __init__(self, seconds: float, *, private: bool = True) -> None:
-        self._private = private
+    def __init__(self, seconds: float) -> None:
         self._timer = threading.Timer(seconds, self._expire)
         self._socket: socket.socket | None = None
         self.expired = False
@@ -278,8 +278,6 @@ class _Deadline:
     def watch(self, connected: socket.socket) -> None:
         """Learns of each connection, before anything is said on it."""
         self._socket = connected
-        if not self._private:
-            refuse_private(connected.getpeername()[0])
 
     def _expire(self) -> None:
         self.expired = True

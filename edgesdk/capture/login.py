@@ -20,6 +20,7 @@ __all__ = ["CameraLogin", "RtspLogin", "challenges"]
 
 _PARAMETER = re.compile(r'([\w-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 _ALGORITHMS = ("MD5", "SHA", "SHA-256", "SHA-512")
+_HEAD_BYTES = 1 << 16
 
 
 class CameraLogin(httpx.Auth):
@@ -96,7 +97,8 @@ class RtspLogin(threading.Thread):
         self._home = f"{parts.scheme}://{place}".encode()
         self._login = CameraLogin(unquote(parts.username or ""), unquote(parts.password or ""))
         self._login.basic = basic
-        self._camera = socket.create_connection(
+        self.has_login = bool(parts.username or parts.password)
+        self._camera = self._connect(
             (parts.hostname or "", parts.port or (322 if secure else 554)), timeout
         )
         if secure:  # as FFmpeg does, whose rtsps checks no certificate
@@ -114,22 +116,34 @@ class RtspLogin(threading.Thread):
         self._asked = b""
         self.start()
 
+    def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
+        return socket.create_connection(place, timeout)
+
+    def _screen(self, message: bytes) -> bytes:
+        """Returns a camera's *message* as FFmpeg may see it. OSError ends the connection."""
+        return message
+
     def run(self) -> None:
-        with self._camera, contextlib.suppress(OSError):
+        # The camera chooses the addresses of later requests, and they may be invalid.
+        with self._camera, contextlib.suppress(OSError, ValueError, httpx.InvalidURL):
             with self._listener:
                 viewer, _ = self._listener.accept()
             with viewer:
                 viewer.settimeout(None)
                 threading.Thread(target=self._answer, args=(viewer,), daemon=True).start()
-                for message in _messages(viewer.makefile("rb")):
-                    self._camera.sendall(message if message[:1] == b"$" else self._ask(message))
-                self._camera.shutdown(socket.SHUT_RDWR)
+                try:
+                    for message in _messages(viewer.makefile("rb")):
+                        self._camera.sendall(message if message[:1] == b"$" else self._ask(message))
+                finally:
+                    self._camera.shutdown(socket.SHUT_RDWR)
 
     def _ask(self, message: bytes) -> bytes:
         """Returns a request of FFmpeg's as the camera gets it."""
         if not self._asked and self._here not in message:
             raise PermissionError
         self._asked = message.replace(self._here, self._home)
+        if not self.has_login:
+            return self._asked
         method, address, *_ = self._asked.decode(errors="replace").split(None, 2)
         request = httpx.Request(method, self._home.decode())
         request.url = _Address(address)
@@ -143,13 +157,16 @@ class RtspLogin(threading.Thread):
 
     def _answer(self, viewer: socket.socket) -> None:
         """Passes on what the camera sends, but for challenges that can be answered."""
-        with contextlib.suppress(OSError):
-            for message in _messages(self._camera.makefile("rb")):
-                again = None if message[:1] == b"$" else self._again(message)
+        with contextlib.suppress(OSError, ValueError):
+            for received in _messages(self._camera.makefile("rb")):
+                is_packet = received[:1] == b"$"
+                message = received if is_packet else self._screen(received)
+                again = None if is_packet else self._again(message)
                 if again is None:
                     viewer.sendall(message)
                 else:
                     self._camera.sendall(again)
+        with contextlib.suppress(OSError):
             viewer.shutdown(socket.SHUT_RDWR)
 
     def _again(self, message: bytes) -> bytes | None:
@@ -185,8 +202,10 @@ def _messages(stream: BinaryIO) -> Iterator[bytes]:
             yield begin + head + stream.read(int.from_bytes(head[1:], "big"))
             continue
         text = begin
-        while line := stream.readline(65536):
+        while line := stream.readline(_HEAD_BYTES):
             text += line
+            if len(text) > _HEAD_BYTES:
+                raise ConnectionAbortedError("the headers are too long")
             if not line.strip():
                 break
         length = re.search(rb"(?im)^content-length\s*:\s*(\d{1,7})", text)

@@ -1,25 +1,62 @@
-"""Keeps sources that strangers name out of the networks that this machine is in."""
+"""Keeps untrusted sources out of private networks."""
 
 from __future__ import annotations
 
 import ipaddress
 import socket
+from collections.abc import Callable
+from contextlib import suppress
 
 from edgesdk.errors import CaptureError
 
-__all__ = ["refuse_private"]
+__all__ = ["connect_checked", "refuse_private"]
+
+_NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
+_GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
 
 
 def refuse_private(host: str | None) -> None:
-    """Raises CaptureError where *host*, a name or an address, is unknown, or leads to an address
-    that is not on the public internet. Blocks while the name is looked up."""
+    """Raises CaptureError if *host*, a name or an address, is unknown or resolves to an address
+    that is not on the public internet. Blocks during the lookup."""
+    if not all(_is_public(address) for address in _resolve(host)):
+        raise CaptureError("it leads into a private network, which only an admin's cameras may")
+
+
+def connect_checked(
+    place: tuple[str, int], timeout: float, check: Callable[[str], None]
+) -> socket.socket:
+    """Connects to *place* after *check* has accepted each of its addresses.
+
+    The name is resolved once, so a name server cannot give the check one address and the
+    connection another (DNS rebinding). Raises what *check* raises, CaptureError for an unknown
+    name, and OSError if no address accepts the connection.
+    """
+    host, port = place
+    addresses = _resolve(host)
+    for address in addresses:
+        check(address)
+    for address in addresses[:-1]:
+        with suppress(OSError):
+            return socket.create_connection((address, port), timeout)
+    return socket.create_connection((addresses[-1], port), timeout)
+
+
+def _resolve(host: str | None) -> list[str]:
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise CaptureError("its host name is not known") from None
-    for entry in found:
-        address = ipaddress.ip_address(str(entry[4][0]).partition("%")[0])
-        if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
-            address = address.ipv4_mapped
-        if not address.is_global or address.is_multicast:
-            raise CaptureError("it leads into a private network, which only an admin's cameras may")
+    return list(dict.fromkeys(str(entry[4][0]) for entry in found))
+
+
+def _is_public(text: str) -> bool:
+    address = ipaddress.ip_address(text.partition("%")[0])
+    if isinstance(address, ipaddress.IPv6Address):
+        # Translators and tunnels deliver these to the IPv4 address that they embed.
+        if address in _NAT64:
+            address = ipaddress.IPv4Address(address.packed[-4:])
+        elif embedded := address.ipv4_mapped or address.sixtofour:
+            address = embedded
+        elif address not in _GLOBAL_UNICAST:
+            return False
+    return address.is_global and not address.is_multicast
