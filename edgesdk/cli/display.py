@@ -217,10 +217,9 @@ def show_node(node: Node, *, duration: float | None, quiet: bool) -> None:
     with ExitStack() as stack:
         web = node.config.web.listen
         if web:
-            from edgesdk.cli.run import past_of
-            from edgesdk.web import WebServer
+            from edgesdk.cli.web_ui import web_server
 
-            server = WebServer(node, web, past_of(node))
+            server = web_server(node, web)
             server.start()
             stack.callback(server.close)
             console.print(f"metrics, health and previews: {server.url}")

@@ -17,6 +17,7 @@ from starlette.types import ASGIApp
 from edgesdk.records import encode
 from edgesdk.redaction import redact
 from edgesdk.snapshot import NodeView, PastView, PoolDocument
+from edgesdk.web.access import AccessGuard, WebAccess
 from edgesdk.web.guard import HostGuard
 from edgesdk.web.metrics import make_registry
 from edgesdk.web.past import past_routes
@@ -38,8 +39,16 @@ _PAGE = {
 }
 
 
-def make_app(view: NodeView, hub: PreviewHub, host: str, past: PastView | None = None) -> ASGIApp:
-    """Creates the ASGI application that shows *view* and *past* to this machine only."""
+def make_app(
+    view: NodeView,
+    hub: PreviewHub,
+    host: str,
+    past: PastView | None = None,
+    *,
+    access: WebAccess | None = None,
+) -> ASGIApp:
+    """Creates the ASGI application that shows *view* and *past* to those whom *access* admits; by
+    default to this process's user and root."""
     registry = make_registry(view)
 
     async def metrics(request: Request) -> Response:
@@ -122,7 +131,10 @@ def make_app(view: NodeView, hub: PreviewHub, host: str, past: PastView | None =
             Route("/preview/{name}.{kind}", preview),
             *(() if past is None else past_routes(past)),
         ],
-        middleware=[Middleware(HostGuard, names=[host])],
+        middleware=[
+            Middleware(HostGuard, names=[host]),
+            Middleware(AccessGuard, access=access or WebAccess()),
+        ],
         exception_handlers={Exception: failed},
     )
 

@@ -15,6 +15,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 from edgesdk.errors import UsageError
 from edgesdk.listen import parse_listen
 from edgesdk.snapshot import NodeView, PastView
+from edgesdk.web.access import CONNECTION_STATE, WebAccess
 from edgesdk.web.app import make_app
 from edgesdk.web.preview import PreviewHub
 
@@ -59,6 +60,8 @@ class HttpServer:
             log_config=None,
             access_log=False,
             server_header=False,
+            # Any local client could otherwise choose its address by X-Forwarded-For.
+            proxy_headers=False,
             limit_concurrency=_CONNECTIONS,
             h11_max_incomplete_event_size=_HEAD_BYTES,
             timeout_keep_alive=_KEEP_ALIVE_S,
@@ -120,14 +123,23 @@ class HttpServer:
 
 
 class WebServer(HttpServer):
-    """Serves *view*, and *past* if given, on *listen*.
+    """Serves *view*, and *past* if given, on *listen*, to those whom *access* admits: by default
+    this process's user and root.
 
     Nothing it does slows the node: pictures are made when somebody looks, from the newest frame.
     """
 
-    def __init__(self, view: NodeView, listen: str, past: PastView | None = None) -> None:
+    def __init__(
+        self,
+        view: NodeView,
+        listen: str,
+        past: PastView | None = None,
+        *,
+        access: WebAccess | None = None,
+    ) -> None:
         self._hub = PreviewHub(view)
-        super().__init__(make_app(view, self._hub, parse_listen(listen)[0], past), listen)
+        host = parse_listen(listen)[0]
+        super().__init__(make_app(view, self._hub, host, past, access=access), listen)
 
     def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
         super()._serve(server, listener)
@@ -144,6 +156,8 @@ class _PatientProtocol(H11Protocol):
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
+        # Each request gets a shallow copy of this, so those of a connection share the inner one.
+        self.app_state = {**self.app_state, CONNECTION_STATE: {}}
         self._wait_for_request()
 
     def data_received(self, data: bytes) -> None:
