@@ -149,17 +149,17 @@ class FFmpegReader:
         import av
 
         assert self._recorder is not None
-        context, heard = self._stream.codec_context, time.monotonic()
+        heard = time.monotonic()
         try:
             for packet in self._packets():
                 heard = time.monotonic()
                 if not packet.size:
                     continue
-                self._recorder.place(packet)
+                self._recorder.place(packet, self._stream)
                 media_ns = _nanoseconds(packet.dts, packet.time_base)
                 where = packet.opaque
-                self._recorder.write(packet, self._stream)
-                picture = DecodedPicture(context.width, context.height, lambda slot, stride: None)
+                self._recorder.write(packet)
+                picture = DecodedPicture(*self._recorder.size, lambda slot, stride: None)
                 picture.media_ns = None if self._arrives else media_ns
                 picture.frame_rate, picture.recorded = self._rate, where
                 yield picture
@@ -189,7 +189,7 @@ class FFmpegReader:
                     )
                 jpeg_qp = self._jpeg_qp(packet) if frames else -1
                 if self._recorder is not None and packet.size:
-                    self._recorder.write(packet, self._stream)
+                    self._recorder.write(packet)
                 for frame in frames:
                     decoded += 1
                     if (frame.pts, bool(frame.key_frame)) == self._broken:
@@ -244,7 +244,7 @@ class FFmpegReader:
         if packet.is_corrupt:
             self._note_damage()
         if self._recorder is not None and packet.size:
-            self._recorder.place(packet)
+            self._recorder.place(packet, self._stream)
         stamp = packet.dts if packet.dts is not None else packet.pts
         before, self._stamp = self._stamp, stamp
         step = None if stamp is None or before is None else stamp - before

@@ -1,22 +1,30 @@
-"""Keeps a camera's own stream on disk, as it came: no picture is encoded again.
+"""Records a camera's own stream as it came: no frame is encoded again.
 
-An hour is a folder, ``CAMERA/2026-12-17/15`` (UTC). It holds files of some 20 s, ``26-05.248.mp4``
-by the minute and second of their first picture, and ``frames``: a row for each picture that reached
-the ring (:data:`FRAME_ROW`). MP4 is written in fragments of one picture, so that a killed process
-loses one at most. Times in a file follow the camera's clock, but where that stands or jumps.
+Packets are muxed in memory, and :mod:`~edgesdk.capture.recording_writer` takes the bytes to the
+files of :mod:`~edgesdk.capture.recording_files`. MP4 is written in fragments of one frame, so that
+a killed process loses one. Times in a file follow the camera's clock, unless that stands or jumps.
 """
 
 from __future__ import annotations
 
-import contextlib
 import struct
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-import numpy as np
-
+from edgesdk.capture.parameter_sets import ParameterSets
+from edgesdk.capture.recording_files import (
+    FRAME_ROW,
+    FRAMES_FILE,
+    HOUR_MS,
+    hour_folder,
+    video_name,
+    video_tag,
+)
+from edgesdk.capture.recording_writer import RecordingWriter, VideoFile
 from edgesdk.core.ring import FrameProperties
 
 if TYPE_CHECKING:
@@ -24,33 +32,15 @@ if TYPE_CHECKING:
     from av.container import OutputContainer
     from av.video.stream import VideoStream
 
-__all__ = ["FRAMES_FILE", "FRAME_ROW", "Recorder", "hour_folder", "video_name"]
+__all__ = ["FRAMES_FILE", "FRAME_ROW", "FramePlace", "Recorder", "hour_folder", "video_name"]
 
-FRAMES_FILE = "frames"
-FRAME_ROW = np.dtype(
-    [
-        ("file_ms", "<u4"),  # when its file begins, in milliseconds of the hour: see video_name()
-        ("width", "<u2"),
-        ("height", "<u2"),
-        ("file_us", "<u8"),  # its time in that file
-        ("incarnation", "<u8"),
-        ("sequence", "<u8"),
-        ("utc_ns", "<i8"),
-        ("mono_ns", "<i8"),
-        ("origin_ns", "<i8"),  # as FrameInfo has it
-        ("rate", "<f8"),
-        ("key", "?"),  # whether it can be decoded without those before it
-    ]
-)
-"""A row of a ``frames`` file: where a picture is, and what it was called live."""
-
-_ROW = struct.Struct("<IHHQQQqqqd?")  # a FRAME_ROW, made in a tenth of the time
+_ROW = struct.Struct("<HHQQQqqqd?")  # a FRAME_ROW behind file_ms, made in a tenth of the time
 
 FILE_SECONDS = 20.0
-_HOUR_MS = 3_600_000
 _STEP_MAX_US = 2_000_000
 _MICROSECONDS = Fraction(1, 1_000_000)
-# One fragment a picture, written at once, behind a header that needs none.
+_MAX_PIXELS = 1 << 26
+# One fragment a frame, written at once, behind a header that needs none.
 _MP4 = {
     "movflags": "frag_every_frame+empty_moov+default_base_moof+delay_moov",
     "flush_packets": "1",
@@ -58,173 +48,258 @@ _MP4 = {
 }
 
 
-def hour_folder(camera: Path, utc_ns: int) -> Path:
-    """Returns the folder of *camera* for the hour of *utc_ns*."""
-    at = time.gmtime(utc_ns // 1_000_000_000)
-    return camera / time.strftime("%Y-%m-%d", at) / f"{at.tm_hour:02}"
+@dataclass(slots=True)
+class FramePlace:
+    """Says where a frame is: its *file*, None if it is not recorded, and its time in it."""
+
+    file: VideoFile | None
+    file_us: int
+    key: bool
 
 
-def video_name(file_ms: int) -> str:
-    """Returns the name of the file that begins *file_ms* after its hour."""
-    seconds, ms = divmod(file_ms, 1000)
-    return f"{seconds // 60:02}-{seconds % 60:02}.{ms:03}.mp4"
+class _Chunks(list[bytes]):
+    """Collects what the muxer writes."""
+
+    def write(self, data: bytes) -> int:
+        self.append(data)
+        return len(data)
+
+    def take(self) -> bytes:
+        data = b"".join(self)
+        self.clear()
+        return data
 
 
 def _microseconds(units: int | None, base: Fraction | None) -> int | None:
-    return None if units is None or not base else round(units * base * 1_000_000)
+    if units is None or not base:
+        return None
+    # In integers: a product of fractions takes longer than all else that is done for a packet.
+    return (2 * units * base.numerator * 1_000_000 + base.denominator) // (2 * base.denominator)
 
 
 class Recorder:
-    """Writes the packets of one camera, and where each of its pictures is. Not thread-safe.
+    """Records the packets of one camera, and where each of its frames is. Not thread-safe.
 
-    *folder* is the camera's; *incarnations_before* is added to the ring's epochs, as in results. An
-    error of the disk ends the file, is told by :attr:`error` and counted in :attr:`lost`; the next
-    key frame begins another: a full disk costs the recording, never the camera.
+    *folder* is the camera's; *incarnations_before* is added to the ring's epochs, as in results.
+    Only :meth:`close` waits for the disk. A disk that fails, or hangs until the queue is full, ends
+    the file; :attr:`error` says why and :attr:`lost` counts the frames, until a key frame begins
+    another file. *wait*, for sources that can wait, is called with seconds while the queue is full.
     """
 
-    def __init__(self, folder: Path, incarnations_before: int = 0) -> None:
-        self.error: str | None = None
-        self.lost = 0
-        self._folder = folder
-        self._before = incarnations_before
+    def __init__(
+        self,
+        folder: Path,
+        incarnations_before: int = 0,
+        *,
+        max_pixels: int = _MAX_PIXELS,
+        wait: Callable[[float], None] | None = None,
+    ) -> None:
+        self.size = 0, 0
+        """Width and height of the present file."""
+        self._folder, self._before = folder, incarnations_before
+        self._max_pixels, self._wait = max_pixels, wait
+        self._writer = RecordingWriter()
+        self._lost = 0
+        self._error: str | None = None
+        self._source: VideoStream | tuple[str, int, int] | None = None
+        self._sets: ParameterSets | None = None
+        self._version = 0  # of the sets, when the file began
+        self._file: VideoFile | None = None
         self._output: OutputContainer | None = None
         self._stream: Any = None
-        self._hour = folder
-        self._file_ms = 0
-        self._began_ns = 0
+        self._chunks = _Chunks()
+        self._muxed = 0  # frames that the muxer has not given back yet
+        self._first = False
         self._last_us = -1
-        self._newest_ns = 0  # the latest picture of the files before
+        self._newest_ns = 0  # the latest frame of the files before
         self._shift_us = 0  # from the camera's clock to the file's
 
-    def place(self, packet: Packet[Any]) -> None:
-        """Notes in *packet* where it will be, so that its decoded picture says so (``opaque``).
+    @property
+    def lost(self) -> int:
+        """Returns how many frames should have been recorded and were not."""
+        return self._lost + self._writer.lost
 
-        Call it before the packet is decoded, and :meth:`write` behind that."""
+    @property
+    def waiting(self) -> int:
+        """Returns how many frames wait in memory for the disk."""
+        return self._writer.waiting
+
+    @property
+    def error(self) -> str | None:
+        """Returns why frames are not reaching the disk now; None if they are."""
+        return self._writer.error or self._error
+
+    def place(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
+        """Notes a :class:`FramePlace` in *packet*, which its decoded frame inherits (``opaque``).
+
+        Call it before the packet is decoded, and :meth:`write` after. *stream* is the one that it
+        came from; for an image that came alone, its codec, width and height."""
+        while self._wait is not None and self._writer.full:
+            self._wait(0.01)
         now = time.time_ns()
-        over = now - self._began_ns >= FILE_SECONDS * 1e9 or now < self._began_ns
-        if packet.is_keyframe and (self._output is None or over):
+        self._follow(packet, stream)
+        if self._writer.full:
+            self._error = "not recorded: the disk is too slow"
             self._end_file()
-            if 0 <= self._newest_ns - now < 1_000_000_000:
-                now = self._newest_ns + 1_000_000  # it came early: behind those before all the same
-            self._begin_at(now)
-        decoded_us = _microseconds(packet.dts, packet.time_base)
-        shown_us = _microseconds(packet.pts, packet.time_base)
-        step = 0 if decoded_us is None else decoded_us + self._shift_us - self._last_us
-        if not 0 < step <= _STEP_MAX_US or self._last_us < 0:
-            # The first, or the camera's clock stands or jumps: the time of arrival counts.
-            arrived_us = (now - self._began_ns) // 1000
-            step = max(1, arrived_us - self._last_us)
-            self._shift_us = self._last_us + step - (decoded_us or 0)
-        self._last_us += step
-        late = 0 if shown_us is None or decoded_us is None else max(0, shown_us - decoded_us)
-        shown = self._last_us + late
-        self._newest_ns = max(self._newest_ns, self._began_ns + shown * 1000)
-        packet.opaque = (self._hour, self._file_ms, shown, packet.is_keyframe)
+        else:
+            if self._file is not None and self._is_over(self._file, packet, now):
+                self._end_file()
+            if self._file is None and packet.is_keyframe:
+                self._begin_file(packet, stream, now)
+        shown_us = 0 if self._file is None else self._time_in(self._file, packet, now)
+        packet.opaque = FramePlace(self._file, shown_us, packet.is_keyframe)
 
-    def write(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
-        """Appends *packet* to the present file; its time stamps change. Never raises.
+    def write(self, packet: Packet[Any]) -> None:
+        """Appends *packet*, the last one placed, to the present file; its time stamps change. Never
+        raises."""
+        import av
 
-        *stream* is the one that it came from; for a picture that came alone, its codec, width and
-        height."""
-        shown = cast("tuple[Path, int, int, bool]", packet.opaque)[2]
+        place, file = cast("FramePlace", packet.opaque), self._file
+        if file is None or self._output is None:
+            self._lost += self.error is not None  # frames before the first key frame are no loss
+            return
+        if self._first and self._sets is not None:
+            packet = av.Packet(self._sets.before(memoryview(packet)))
+            packet.is_keyframe = True
+        self._first = False
         try:
-            if self._output is None:
-                if not packet.is_keyframe:
-                    self.lost += self.error is not None
-                    return
-                self._begin_file(stream)
-            assert self._output is not None
             packet.stream, packet.time_base = self._stream, _MICROSECONDS
-            packet.dts, packet.pts = self._last_us, shown
+            packet.dts, packet.pts = self._last_us, place.file_us
             self._output.mux_one(packet)
-            self.error = None
-        except (OSError, ValueError) as error:
-            self._lose(error)
-            self._end_file()
+        except (av.error.FFmpegError, ValueError) as error:
+            place.file = None
+            self._lost += 1
+            self._fail(error)
+            return
+        self._error = None
+        self._muxed += 1
+        if self._chunks:
+            # The muxer holds each frame back until the next one tells its duration.
+            self._writer.add_video(file, self._chunks.take(), self._muxed - 1)
+            self._muxed = 1
 
-    def write_picture(self, data: bytes, codec: str, size: tuple[int, int]) -> Any:
-        """Appends one picture that is whole in itself, such as a JPEG, of *size* (width, height);
-        returns where it is, for :meth:`note`. Never raises."""
+    def write_picture(self, data: bytes, codec: str, size: tuple[int, int]) -> FramePlace:
+        """Appends one image that is whole in itself, such as a JPEG, of *size* (width, height);
+        returns where it is, for :meth:`note`."""
         import av
 
         packet = av.Packet(data)
         packet.is_keyframe = True
-        self.place(packet)
-        where = packet.opaque
-        self.write(packet, (codec, *size))
-        return where
+        self.place(packet, (codec, *size))
+        place = cast("FramePlace", packet.opaque)
+        self.write(packet)
+        return place
 
-    def taken_ns(self, where: Any) -> int:
-        """Returns when the picture at *where*, in the present file, came: UTC."""
-        return self._began_ns + int(where[2]) * 1000
+    def taken_ns(self, place: FramePlace) -> int:
+        """Returns when the frame at *place* came: UTC."""
+        return time.time_ns() if place.file is None else place.file.began_ns + place.file_us * 1000
 
     def note(
-        self, where: Any, sequence: int, epoch: int, properties: FrameProperties, origin_ns: int
+        self,
+        place: FramePlace | None,
+        sequence: int,
+        epoch: int,
+        properties: FrameProperties,
+        origin_ns: int,
     ) -> None:
-        """Appends the row of a picture that was committed to the ring; *where* is its packet's
+        """Appends the row of a frame that was committed to the ring; *place* is its packet's
         ``opaque``, *origin_ns* as FrameInfo has it. Never raises."""
-        if where is None or self._output is None:
+        if place is None or place.file is None:
             return
-        hour, file_ms, file_us, key = where
         row = _ROW.pack(
-            file_ms,
             properties.width,
             properties.height,
-            file_us,
+            place.file_us,
             self._before + epoch,
             sequence,
             properties.capture_utc_ns,
             properties.capture_mono_ns,
             origin_ns,
             properties.frame_rate,
-            key,
+            place.key,
         )
-        try:
-            with (hour / FRAMES_FILE).open("ab", buffering=0) as file:
-                half = file.tell() % FRAME_ROW.itemsize
-                if half:  # of a disk that was full, or lost its power
-                    file.truncate(file.tell() - half)
-                file.write(row)
-        except OSError as error:
-            self._lose(error)
+        self._writer.add_row(place.file, row)
 
-    def close(self) -> None:
-        """Ends the present file. Idempotent; never raises."""
+    def close(self, timeout: float = 5.0) -> None:
+        """Ends the present file, and waits for the disk for *timeout* seconds at most. Idempotent;
+        never raises."""
         self._end_file()
+        self._writer.close(timeout)
 
-    def _begin_at(self, now_ns: int) -> None:
-        """Names the next file. A clock that was set back comes to names that are taken."""
-        self._hour = hour_folder(self._folder, now_ns)
-        self._file_ms = now_ns // 1_000_000 % _HOUR_MS
-        while (self._hour / video_name(self._file_ms)).exists() and self._file_ms < _HOUR_MS - 1:
-            self._file_ms += 1
-        self._began_ns, self._newest_ns, self._last_us = now_ns, now_ns, -1
+    def _follow(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
+        """Ends the file where *packet* is of another connection, or of another sequence."""
+        if stream is not self._source and (not isinstance(stream, tuple) or stream != self._source):
+            self._end_file()
+            self._source, self._sets = stream, None
+            if not isinstance(stream, tuple):
+                self._sets = ParameterSets.of(stream, self._max_pixels)
+        if self._sets is not None:
+            self._sets.read(memoryview(packet))
 
-    def _lose(self, error: OSError | ValueError) -> None:
-        self.lost += 1
-        self.error = f"not recorded: {getattr(error, 'strerror', None) or error}"
+    def _is_over(self, file: VideoFile, packet: Packet[Any], now_ns: int) -> bool:
+        if file.failed or not packet.is_keyframe:
+            return file.failed
+        changed = self._sets is not None and self._sets.version != self._version
+        return changed or not 0 <= now_ns - file.began_ns < FILE_SECONDS * 1e9
 
-    def _begin_file(self, stream: VideoStream | tuple[str, int, int]) -> None:
+    def _time_in(self, file: VideoFile, packet: Packet[Any], now_ns: int) -> int:
+        """Returns when *packet* is shown in *file*, in microseconds."""
+        decoded_us = _microseconds(packet.dts, packet.time_base)
+        shown_us = _microseconds(packet.pts, packet.time_base)
+        step = 0 if decoded_us is None else decoded_us + self._shift_us - self._last_us
+        if not 0 < step <= _STEP_MAX_US or self._last_us < 0:
+            # The first, or the camera's clock stands or jumps: the time of arrival counts.
+            arrived_us = (now_ns - file.began_ns) // 1000
+            step = max(1, arrived_us - self._last_us)
+            self._shift_us = self._last_us + step - (decoded_us or 0)
+        self._last_us += step
+        late = 0 if shown_us is None or decoded_us is None else max(0, shown_us - decoded_us)
+        self._newest_ns = max(self._newest_ns, file.began_ns + (self._last_us + late) * 1000)
+        return self._last_us + late
+
+    def _begin_file(
+        self, key_frame: Packet[Any], stream: VideoStream | tuple[str, int, int], now_ns: int
+    ) -> None:
         import av
 
-        self._hour.mkdir(parents=True, exist_ok=True, mode=0o700)
-        path = self._hour / video_name(self._file_ms)
-        self._output = av.open(str(path), "w", format="mp4", options=_MP4)
-        if isinstance(stream, tuple):
-            codec, width, height = stream
-            self._stream = self._output.add_mux_stream(codec, width=width, height=height)
-        else:
-            self._stream = self._output.add_stream_from_template(stream, opaque=True)
-        self._stream.time_base = _MICROSECONDS
+        if self._sets is not None:
+            template = self._sets.template(memoryview(key_frame))
+            if template is None:
+                self._error = "not recorded: the stream has not sent its parameter sets yet"
+                return
+            stream, self._version = template, self._sets.version
+        if 0 <= self._newest_ns - now_ns < 1_000_000_000:
+            now_ns = self._newest_ns + 1_000_000  # it came early: behind those before all the same
+        file = VideoFile(hour_folder(self._folder, now_ns), now_ns // 1_000_000 % HOUR_MS, now_ns)
+        self._file, self._newest_ns, self._last_us, self._first = file, now_ns, -1, True
+        try:
+            self._output = av.open(cast("Any", self._chunks), "w", format="mp4", options=_MP4)
+            self._output.metadata["comment"] = video_tag(file.file_ms)
+            if isinstance(stream, tuple):
+                codec, width, height = stream
+                self._stream = self._output.add_mux_stream(codec, width=width, height=height)
+            else:
+                width, height = stream.codec_context.width, stream.codec_context.height
+                self._stream = self._output.add_stream_from_template(stream, opaque=True)
+        except (av.error.FFmpegError, ValueError) as error:
+            self._fail(error)
+            return
+        self._stream.time_base, self.size = _MICROSECONDS, (width, height)
+
+    def _fail(self, error: Exception) -> None:
+        self._end_file()
+        self._error = f"not recorded: {getattr(error, 'strerror', None) or error}"
 
     def _end_file(self) -> None:
-        output, self._output = self._output, None
-        if output is not None:
-            try:
-                output.close()
-            except (OSError, ValueError) as error:
-                self._lose(error)
-            path = self._hour / video_name(self._file_ms)
-            with contextlib.suppress(OSError):
-                if not path.stat().st_size:
-                    path.unlink()  # what a full disk makes of each key frame
+        file, output, self._file, self._output = self._file, self._output, None, None
+        if file is None or output is None:
+            return
+        import av
+
+        try:
+            output.close()
+        except (av.error.FFmpegError, ValueError) as error:
+            self._lost, self._muxed = self._lost + self._muxed, 0
+            self._fail(error)
+        self._writer.add_video(file, self._chunks.take(), self._muxed, last=True)
+        self._muxed = 0

@@ -49,7 +49,9 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True):
     dropped_full: int = 0
     """Frames that found every slot of the ring held by a reader."""
     unrecorded: int = 0
-    """Pictures that should have been kept and were not; :attr:`disk_error` says why."""
+    """Frames that should have been recorded and were not; :attr:`disk_error` says why."""
+    unwritten: int = 0
+    """Frames that wait in memory for a disk that does not respond."""
     disk_error: str | None = None
     sequence: int = -1
     """Of the newest frame in the ring; -1 before the first."""

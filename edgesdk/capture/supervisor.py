@@ -65,6 +65,8 @@ class _Camera:
     before: CameraStatus = CameraStatus()  # noqa: RUF009
     tell_damage_at: float = 0.0
     tell_disk_at: float = 0.0
+    disk_troubled: bool = False
+    unrecorded_told: int = 0
     trouble: str = ""
     tell_trouble_at: float = 0.0
     troubled: bool = False
@@ -306,6 +308,7 @@ class CaptureSupervisor:
                 frames=before.frames if said.frames == 0 else said.sequence - (camera.base or 0),
                 damaged=camera.before.damaged + said.damaged,
                 dropped_full=camera.before.dropped_full + said.dropped_full,
+                unrecorded=camera.before.unrecorded + said.unrecorded,
                 restarts=before.restarts,
                 incarnation=said.incarnation or before.incarnation,
                 sequence=said.sequence if said.sequence > 0 else before.sequence,
@@ -315,11 +318,7 @@ class CaptureSupervisor:
         if damaged > before.damaged and now >= camera.tell_damage_at:
             camera.tell_damage_at = now + TELL_SECONDS
             log.warning("camera %s: damaged pictures, left out: %d so far", camera.name, damaged)
-        if said.disk_error and now >= camera.tell_disk_at:
-            camera.tell_disk_at = now + TELL_SECONDS
-            log.warning(
-                "camera %s: %s; %d pictures so far", camera.name, said.disk_error, said.unrecorded
-            )
+        _tell_recording(camera, now)
 
     def _bury(self, camera: _Camera, worker: _WorkerProcess) -> None:
         """Handles the death of a worker: another one replaces it unless its source has ended."""
@@ -413,8 +412,24 @@ class CaptureSupervisor:
             worker.end(deadline)
         for camera in cameras:
             camera.worker = None
+            lost = camera.status.unrecorded + camera.status.unwritten
+            if lost > camera.unrecorded_told:
+                log.warning("camera %s: recording ends; %d frames were lost", camera.name, lost)
             if camera.watch is None:
                 _remove_orphan(camera.ring)
+
+
+def _tell_recording(camera: _Camera, now: float) -> None:
+    """Logs a recording's trouble once a minute, and its end, with the frames that it cost."""
+    error, lost = camera.status.disk_error, camera.status.unrecorded
+    if not error and camera.disk_troubled and camera.status.state is CameraState.STREAMING:
+        words = "recording works again"
+    elif (error or lost > camera.unrecorded_told) and now >= camera.tell_disk_at:
+        words, camera.tell_disk_at = error or "recording was interrupted", now + TELL_SECONDS
+    else:
+        return
+    camera.disk_troubled, camera.unrecorded_told = bool(error), lost
+    log.warning("camera %s: %s; %d frames were lost so far", camera.name, words, lost)
 
 
 def _what_matters(status: CameraStatus) -> tuple[object, ...]:

@@ -38,7 +38,7 @@ from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.recorder import Recorder
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
-from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
+from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl, WorkerStopped
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter
 from edgesdk.errors import CaptureError, RingBusy, RingError
 from edgesdk.redaction import split_url
@@ -88,7 +88,12 @@ class Publisher:
         self._interrupted = False
         self.recorder: Recorder | None = None
         if config.record:
-            self.recorder = Recorder(Path(config.record), config.incarnations_before)
+            self.recorder = Recorder(
+                Path(config.record),
+                config.incarnations_before,
+                max_pixels=self._source.max_pixels,
+                wait=control.sleep if self._source.lossless else None,
+            )
 
     @property
     def frames(self) -> int:
@@ -252,9 +257,17 @@ class Publisher:
             width=picture.width,
             height=picture.height,
             fps=round(self._rate(), 2),
-            unrecorded=0 if self.recorder is None else self.recorder.lost,
-            disk_error=None if self.recorder is None else self.recorder.error,
+            **self._recording(),
         )
+
+    def _recording(self) -> dict[str, Any]:
+        """Returns the fields of the status that describe the recording."""
+        recorder = self.recorder
+        if recorder is None:
+            return {}
+        error = recorder.error
+        waiting = recorder.waiting if error else 0
+        return {"unrecorded": recorder.lost, "unwritten": waiting, "disk_error": error}
 
     def _rate(self) -> float:
         if len(self._committed) < 2:
@@ -266,6 +279,7 @@ class Publisher:
         """Closes the ring for writing: readers get the frames left in it, and then the end."""
         if self.recorder is not None:
             self.recorder.close()
+            self._control.set(**self._recording())
         if self._writer is None:
             return
         if self._source.lossless and self._sequence:
@@ -278,7 +292,7 @@ class Publisher:
         """Removes the ring, as when the agent is gone; not that of a file which the next worker
         has to go on with."""
         if self.recorder is not None:
-            self.recorder.close()
+            self.recorder.close(STOP_GRACE / 2)
         if self._writer is not None:
             with contextlib.suppress(RingError):
                 self._writer.close(unlink=self._source.live or self._control.is_dismissed())

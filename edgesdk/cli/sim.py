@@ -42,7 +42,9 @@ def sim(
     fps: Annotated[Number, Option(help="Frames a second of a camera. [15]")] = None,
     frame_bytes: Annotated[Whole, Option(help="Bytes of a frame on the wire. [60000]")] = None,
     nic: Annotated[Number, Option(help="Mb/s of a node's link. [100]")] = None,
-    latency: Annotated[Number, Option(help="One-way latency in ms. [1]")] = None,
+    latency: Annotated[
+        Number, duration_option(unit="ms", help="One-way latency in ms. [1]")
+    ] = None,
     region: Annotated[Whole, Option(help="Nodes of a switch, cell or uplink. [16]")] = None,
     radio: Annotated[Number, Option(help="Mb/s of a region's shared air; 0: wired. [0]")] = None,
     uplink: Annotated[Number, Option(help="Mb/s of a region's uplink; 0: no limit. [0]")] = None,

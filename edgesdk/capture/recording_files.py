@@ -1,0 +1,76 @@
+"""Defines the files of a recording.
+
+An hour is a folder, ``CAMERA/2026-12-17/15`` (UTC). It holds video files of about 20 s, named by
+the minute and second of their first frame (``26-05.248.mp4``), and the index ``frames``, with a row
+for each frame that reached the ring (:data:`FRAME_ROW`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+
+FRAMES_FILE = "frames"
+FRAME_ROW = np.dtype(
+    [
+        ("file_ms", "<u4"),  # when its file begins, in milliseconds of the hour: see video_name()
+        ("width", "<u2"),
+        ("height", "<u2"),
+        ("file_us", "<u8"),  # its time in that file
+        ("incarnation", "<u8"),
+        ("sequence", "<u8"),
+        ("utc_ns", "<i8"),
+        ("mono_ns", "<i8"),
+        ("origin_ns", "<i8"),  # as FrameInfo has it
+        ("rate", "<f8"),
+        ("key", "?"),  # whether it can be decoded without those before it
+    ]
+)
+"""A row of a ``frames`` file: where a frame is, and the numbers and times that it had live."""
+
+HOUR_MS = 3_600_000
+_VIDEO_NAME = re.compile(r"([0-5][0-9])-([0-5][0-9])\.([0-9]{3})\.mp4")
+
+
+def hour_folder(camera: Path, utc_ns: int) -> Path:
+    """Returns the folder of *camera* for the hour of *utc_ns*."""
+    at = time.gmtime(utc_ns // 1_000_000_000)
+    return camera / time.strftime("%Y-%m-%d", at) / f"{at.tm_hour:02}"
+
+
+def video_name(file_ms: int) -> str:
+    """Returns the name of the file that begins *file_ms* after its hour."""
+    seconds, ms = divmod(file_ms, 1000)
+    return f"{seconds // 60:02}-{seconds % 60:02}.{ms:03}.mp4"
+
+
+def video_ms(name: str) -> int | None:
+    """Inverts :func:`video_name`; None for any other name."""
+    found = _VIDEO_NAME.fullmatch(name)
+    return found and (int(found[1]) * 60 + int(found[2])) * 1000 + int(found[3])
+
+
+def video_tag(file_ms: int) -> str:
+    """Returns the comment in a video file's header that proves that edgesdk wrote it under this
+    name. Its length is constant."""
+    return f"edgesdk {video_name(file_ms)}"
+
+
+@contextlib.contextmanager
+def locked_folder(folder: Path) -> Iterator[None]:
+    """Holds *folder* against other threads and processes: whoever rewrites a file of an hour must
+    not lose what another one appends meanwhile. Raises OSError."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        with contextlib.suppress(OSError):  # some network file systems have no locks
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
