@@ -16,8 +16,8 @@ from edgesdk.capture.decoder import VideoDecoder, interfaces_here
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.login import RtspLogin
 from edgesdk.capture.picture import CameraRefusal, DecodedPicture, FrameConverter, Silent
-from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.recorder import Recorder
+from edgesdk.capture.rtsp_relay import open_public_rtsp
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
 from edgesdk.redaction import split_url
@@ -398,6 +398,8 @@ _QUICK = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe": "0"
 def _open(source: Source) -> InputContainer:
     import av
 
+    if source.kind is Kind.RTSP and not source.private:
+        return open_public_rtsp(source, _open)
     av.logging.set_level(None)
     source.check()
     options = {"max_pixels": str(source.max_pixels)}
@@ -448,9 +450,6 @@ def _open(source: Source) -> InputContainer:
                         raise _named(source, error, began, lines) from None
                     name = again
                     continue
-            if not source.private and (moved := _redirected([line for *_, line in log])):
-                container.close()
-                refuse_private(split_url(moved).hostname)
             return container
     except (OSError, ValueError) as error:
         raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None

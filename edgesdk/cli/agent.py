@@ -22,7 +22,7 @@ import typer
 
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.cli.options import Json, ResultsFile, Verbose
-from edgesdk.cli.run import chosen_cameras, history_of, past_of, with_cameras
+from edgesdk.cli.run import chosen_cameras, history_of, with_cameras
 from edgesdk.errors import BundleError, ConfigError, EdgeError
 
 if TYPE_CHECKING:
@@ -239,9 +239,9 @@ class Service:
             return
         fresh = None
         if listen is not None:
-            from edgesdk.web import WebServer
+            from edgesdk.cli.web_ui import web_server
 
-            fresh = WebServer(self.agent.node, listen, past_of(self.agent.node))
+            fresh = web_server(self.agent.node, listen)
             fresh.start()
             log.info("metrics, health and previews: %s", fresh.url)
         if self._web is not None:

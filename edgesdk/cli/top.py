@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -91,15 +92,22 @@ def _look_at_cluster(
 
 
 def look_at_pool() -> tuple[PoolDocument, RenderableType]:
-    """Asks the page of this machine's ``edgesdk serve`` or ``join``, which every user may read."""
+    """Queries the web UI of this machine's ``edgesdk serve`` or ``join``."""
     import httpx
     import msgspec
 
     from edgesdk.cli.serve import page_address
 
     url = f"http://{page_address()}/pool"
+    token = os.environ.get("EDGESDK_WEB_TOKEN", "").strip()
+    headers = {"Authorization": f"Bearer {token}"} if token and token.isascii() else {}
     try:
-        answer = httpx.get(url, timeout=_ASK_S, trust_env=False)
+        answer = httpx.get(url, headers=headers, timeout=_ASK_S, trust_env=False)
+        if answer.status_code == 401:
+            raise UsageError(
+                f"{url} needs the node's token: run edgesdk top as the node's user or root, or set "
+                "EDGESDK_WEB_TOKEN to the content of web.token in the node's state directory"
+            )
         found = msgspec.json.decode(answer.content, type=PoolDocument)
     except httpx.HTTPError:
         raise UsageError(

@@ -14,6 +14,7 @@ from edgesdk.core.ring import FrameProperties, PixelFormat
 from edgesdk.errors import CaptureError
 from edgesdk.history.archive import Archive
 from edgesdk.history.pictures import pixels_of
+from tests.waiting import wait_for
 
 NEVER = 1 << 62
 HOUR = 3600 * 10**9
@@ -51,6 +52,7 @@ def record(recorder: Recorder, clock: Clock, sequence: int, size: int = 0) -> No
     where = recorder.write_picture(jpeg(sequence % 200, size), "mjpeg", (64, 48))
     recorder.note(where, sequence, 1, properties(clock.now, sequence * 10**8), 0)
     clock.now += 10**8
+    wait_for(lambda: not recorder.waiting, every=0.001)
 
 
 def test_a_clock_that_is_set_back_loses_no_picture_and_mixes_none(
@@ -119,7 +121,7 @@ def test_a_half_row_of_a_full_disk_does_not_shift_those_behind_it(
     clock = Clock(monkeypatch)
     recorder = Recorder(tmp_path / "door")
     record(recorder, clock, 1)
-    (frames,) = tmp_path.glob("door/*/*/frames")
+    (frames,) = wait_for(lambda: [f for f in tmp_path.glob("door/*/*/frames") if f.stat().st_size])
     with frames.open("ab") as file:
         file.write(b"half a row")
     record(recorder, clock, 2)
@@ -136,6 +138,7 @@ def test_the_numbers_of_frames_go_on_after_an_agent_was_killed(
         recorder = Recorder(tmp_path / "door", before)
         for sequence in (1, 2):
             record(recorder, clock, sequence)
+        recorder.close()
         clock.now += HOUR
     rows = Archive(tmp_path).pictures("door", 0, NEVER)
     assert rows["incarnation"].tolist() == [1, 1, 2, 2, 3, 3]

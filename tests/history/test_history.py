@@ -33,7 +33,7 @@ from edgesdk.history.why import explain
 from edgesdk.runtime import Node
 from tests.conftest import Cards
 from tests.history.conftest import FRAMES, NEVER, walkers
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, wait_for
 
 HOUR = 3600 * 10**9
 
@@ -216,15 +216,16 @@ def test_a_killed_recording_lacks_one_picture_at_most(
         stream.codec_context.copy_opaque = True
         for packet in source.demux(stream):
             if packet.size:
-                recorder.place(packet)
+                recorder.place(packet, stream)
             frames = stream.codec_context.decode(packet if packet.size else None)
             if packet.size:
-                recorder.write(packet, stream)
+                recorder.write(packet)
             for frame in frames:
-                _, file_ms, file_us, _ = frame.opaque
-                live[video_name(file_ms), file_us] = frame.to_ndarray(format="bgr24")
+                place = frame.opaque
+                live[video_name(place.file.file_ms), place.file_us] = frame.to_ndarray(format="bgr24")
             threading.Event().wait(0.002)  # or two files would begin in the same millisecond
     # The recorder is not closed: this is what a killed process leaves.
+    wait_for(lambda: not recorder.waiting)
     again = {}
     files = list(tmp_path.glob("door/*/*/*.mp4"))
     assert len(files) == FRAMES / 10
@@ -239,10 +240,8 @@ def test_a_killed_recording_lacks_one_picture_at_most(
 def test_a_disk_that_refuses_costs_the_recording_and_not_the_camera(tmp_path: Path) -> None:
     (tmp_path / "door").write_text("a file where the folder should be")
     recorder = Recorder(tmp_path / "door")
-    packet = av.Packet(b"\xff\xd8")
-    packet.is_keyframe = True
-    recorder.place(packet)
-    recorder.write(packet, ("mjpeg", 64, 48))
+    recorder.write_picture(b"\xff\xd8", "mjpeg", (64, 48))
+    recorder.close()
     assert recorder.lost == 1
     assert "not recorded" in (recorder.error or "")
 
