@@ -27,6 +27,7 @@ QUEUE_BYTES = 32 << 20
 
 _ENTRY_BYTES = 256  # what an entry costs beside its data
 _SLOW_SECONDS = 3.0
+_IDLE_SECONDS = 0.5
 _FILE_MS = struct.Struct("<I")
 
 
@@ -66,6 +67,7 @@ class RecordingWriter:
         self._bytes_in = self._bytes_out = self._frames_in = self._frames_out = 0
         self._busy_since: float | None = None
         self._video = -1
+        self._tag = b""  # in the header of the open file, which is still to come
         self._thread = threading.Thread(target=self._run, name="recording", daemon=True)
         self._thread.start()
 
@@ -112,7 +114,8 @@ class RecordingWriter:
     def _run(self) -> None:
         running = True
         while running:
-            running = self._wake.get()
+            with contextlib.suppress(queue.Empty):
+                running = self._wake.get(timeout=_IDLE_SECONDS)
             while self._entries:
                 entry = self._entries.popleft()
                 self._busy_since = time.monotonic()
@@ -127,6 +130,8 @@ class RecordingWriter:
             self.lost += entry.frames
             return
         try:
+            if not file.created:
+                self._create(file)
             if entry.row:
                 _append_row(file.hour, _FILE_MS.pack(file.file_ms) + entry.row)
             else:
@@ -137,18 +142,16 @@ class RecordingWriter:
             self.lost += entry.frames
             self._error = f"not recorded: {error.strerror or error}"
             # The row of a frame may follow the end of its file, and the beginning of the next.
-            if not entry.row:
+            if not entry.row or not file.created:
                 file.failed = True
                 self._abandon(file)
 
     def _append_video(self, file: VideoFile, data: bytes) -> None:
         if not data:
             return
-        if not file.created:
-            planned = video_tag(file.file_ms).encode()
-            self._create(file)
-            data = data.replace(planned, video_tag(file.file_ms).encode(), 1)
-        elif not os.fstat(self._video).st_nlink:
+        if self._tag:
+            data, self._tag = data.replace(self._tag, video_tag(file.file_ms).encode(), 1), b""
+        if not os.fstat(self._video).st_nlink:
             raise OSError("the file being recorded was deleted")
         rest = memoryview(data)
         while rest:
@@ -159,6 +162,7 @@ class RecordingWriter:
         """Opens *file* under a free name: a clock that was set back comes to those of before."""
         file.hour.parents[1].mkdir(parents=True, exist_ok=True, mode=0o700)
         file.hour.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._tag = video_tag(file.file_ms).encode()
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         while not file.created:
             try:
