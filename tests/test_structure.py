@@ -14,9 +14,12 @@ ROOT = Path(__file__).parents[1]
 # What each part may import of edgesdk.
 BASE = {"errors", "values", "redaction", "records", "core"}
 BASE |= {"durations", "files", "toml"}  # these know of nothing
+BASE |= {"deprecated", "stores"}
 SURFACES = {"cli", "schemas", "__init__"}  # these may import all
 ALLOWED = {
-    "errors": set(),
+    "deprecated": set(),
+    "errors": {"deprecated"},
+    "stores": {"errors", "files"},
     "values": set(),
     "redaction": set(),
     "durations": set(),
@@ -28,7 +31,7 @@ ALLOWED = {
     "sensors": set(),
     "snapshot": {"records", "values"},
     "config": BASE | {"capture", "listen"},
-    "core": {"errors", "values"},
+    "core": {"deprecated", "errors", "values"},
     "capture": BASE,
     "models": BASE | {"inference"},
     "inference": BASE,
@@ -47,7 +50,7 @@ ALLOWED = {
     "planner": BASE,
     "provision": BASE | {"capture", "cluster", "config", "listen", "planner", "runtime", "sinks"},
     "profiling": BASE | {"capture", "config", "graph", "inference", "models", "planner", "runtime"},
-    "sim": {"errors", "core", "balance"},
+    "sim": {"errors", "core", "balance", "planner"},
     "cluster": BASE
     | {"balance", "config", "graph", "identity", "inference", "listen", "models", "runtime"}
     | {"snapshot"},

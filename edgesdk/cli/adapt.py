@@ -71,12 +71,13 @@ def adapt(
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime.model_manager import open_sessions
     from edgesdk.runtime.node_spec import cache_directory, state_directory
-    from edgesdk.runtime.score_heads import AdaptedModel, read_heads, write_heads
+    from edgesdk.runtime.score_heads import AdaptedModel, check_heads, read_heads, write_heads
 
     if pictures < 10:
         raise UsageError(f"--pictures is {pictures}; expected 10 or more")
     settings = run_settings(config)
     state, registry = state_directory(settings.node), ModelRegistry(cache_directory(settings.node))
+    check_heads(state)
     card = registry.resolve(name)
     camera, film, uri = camera.partition("=")
     known = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))

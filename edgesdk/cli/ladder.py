@@ -64,13 +64,14 @@ def ladder(
     from edgesdk.history.past import node_of_the_past
     from edgesdk.records import print_line
     from edgesdk.runtime import Node
-    from edgesdk.runtime.ladders import write_ladders
+    from edgesdk.runtime.ladders import check_ladders, write_ladders
     from edgesdk.runtime.node_spec import state_directory
 
     if pictures < 1:
         raise UsageError(f"--pictures is {pictures}; expected a number above 0")
     os.nice(10)  # live cameras come first; threads that come later inherit it
     settings = run_settings(config)
+    check_ladders(state_directory(settings.node))  # before minutes of measuring
     # Of the file only the machine counts here: its cameras, applications and sinks stay out of it.
     machine = type(settings)(node=settings.node)
     name, film, _ = camera.partition("=")

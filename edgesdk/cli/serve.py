@@ -15,6 +15,7 @@ import typer
 from edgesdk.cli.agent import run_agent
 from edgesdk.cli.service import REMOVE_SERVICE, check_installable, install_service
 from edgesdk.errors import EdgeError, PeerError, UsageError
+from edgesdk.stores import check_document, check_version
 
 __all__ = ["invite", "join", "page_address", "serve"]
 
@@ -25,6 +26,7 @@ _SOCKET_PATH_MAX = 108
 _HTTP = "127.0.0.1:32168"
 _PAGE, _PAGES = "127.0.0.1:7480", range(7480, 7500)
 _PORT = 7440
+_FORMAT = 1  # of the pool's folder: the schema of its node.toml
 _OURS = "# edgesdk serve and join write this part anew."
 _OUR_LINE = "  # written by edgesdk"
 _YOURS = "# What stands below this line is yours, and stays."
@@ -68,6 +70,7 @@ def serve_command(
     from edgesdk.cluster.pki_authority import Authority
     from edgesdk.config import load_config
 
+    _check_format(pool_folder())
     if install:
         check_installable()
     _check_port(restarts=install)
@@ -166,6 +169,7 @@ def join_command(
     from edgesdk.cluster.join import JoinToken, join_cluster
     from edgesdk.cluster.pki import Credentials
 
+    _check_format(pool_folder())
     if install:
         check_installable()
     folder = pool_folder()
@@ -224,6 +228,17 @@ def pool_folder() -> Path:
     from edgesdk.runtime.node_spec import state_directory
 
     return state_directory(NodeConfig()) / "pool"
+
+
+def _check_format(folder: Path) -> None:
+    """Raises UsageError if a newer edgesdk wrote the pool's state, which every start rewrites."""
+    from edgesdk.cluster.pki_authority import REGISTRY_FORMAT
+
+    file = folder / "node.toml"
+    # The file as a whole need not be valid TOML: its owner may repeat one of our tables.
+    for found in re.findall(r"^\s*schema\s*=\s*(\d{1,9})", "\n".join(_parts(file)), re.MULTILINE):
+        check_version(file, int(found), _FORMAT)
+    check_document(folder / "authority" / "cluster.json", REGISTRY_FORMAT)
 
 
 def _check_port(*, restarts: bool) -> None:
@@ -314,7 +329,7 @@ def write_config(folder: Path, **tables: dict[str, Any]) -> None:
     file = folder / "node.toml"
     theirs = re.sub(rf".*{_OUR_LINE}\n", "", _parts(file)[1]).strip("\n") + "\n"
     known = read_document(theirs, file=str(file))
-    ours = [_OURS, "schema = 1"]
+    ours = [_OURS, f"schema = {_FORMAT}"]
     for table, entries in {"web": {"listen": _free_page()}, **tables}.items():
         # JSON's strings and lists are TOML's too.
         lines = [

@@ -42,7 +42,9 @@ from edgesdk.cluster.pki import (
     write_whole,
 )
 from edgesdk.errors import BundleError, UsageError
+from edgesdk.stores import check_document
 
+REGISTRY_FORMAT = 1
 _MAX_REGISTRY_BYTES = 16 << 20
 _MAX_DAYS = 3650
 _CA_DAYS = 20 * 365
@@ -329,6 +331,7 @@ class Authority:
                 f"{self.folder}: no cluster here (no cluster.json); edgesdk cluster init DIR makes "
                 "one, --dir DIR or EDGESDK_CLUSTER says where it is"
             )
+        check_document(file, REGISTRY_FORMAT, BundleError)
         data = read_bounded(file, _MAX_REGISTRY_BYTES, private=True)
         try:
             self.registry = msgspec.json.decode(data, type=Registry)

@@ -12,9 +12,11 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.files import write_atomically
+from edgesdk.stores import check_document
 
 log = logging.getLogger(__name__)
 
+_FORMAT = 1
 _MOST_BYTES = 4 << 20
 
 
@@ -160,7 +162,7 @@ class Account(Budget):
             id_: _Paid(price, now_utc_s - (now_s - since))
             for id_, (price, since) in self._running.items()
         }
-        data = msgspec.json.encode(_File(1, self._ended, running, now_utc_s))
+        data = msgspec.json.encode(_File(_FORMAT, self._ended, running, now_utc_s))
         try:
             write_atomically(self.path, data, durable=True)
         except OSError as error:
@@ -168,6 +170,7 @@ class Account(Budget):
 
 
 def _read(path: Path) -> _File | None:
+    check_document(path, _FORMAT)
     try:
         with path.open("rb") as file:
             data = file.read(_MOST_BYTES + 1)
@@ -181,7 +184,7 @@ def _read(path: Path) -> _File | None:
         why = str(error)
     else:
         amounts = [found.ended_usd, *(paid.price for paid in found.running.values())]
-        if found.schema == 1 and all(amount >= 0 for amount in amounts):
+        if found.schema == _FORMAT and all(amount >= 0 for amount in amounts):
             return found
         why = "of another version, or amounts below 0"
     raise UsageError(f"{path} is not a valid record of spending ({why}); remove it to start at 0")

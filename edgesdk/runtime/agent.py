@@ -30,8 +30,10 @@ from edgesdk.runtime.operator_state import (
 from edgesdk.runtime.pipeline import FrameHistory
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.sinks.jobs import ResultBatch
+from edgesdk.stores import check_document
 
 _FILE = "assignment.json"
+_FORMAT = 1
 _MAX_BYTES = 4 << 20
 _MOST = 4096
 
@@ -124,7 +126,9 @@ def remember(state: Path, document: Mapping[str, Any]) -> None:
     only this user may read it. Raises SinkError."""
     file = state / _FILE
     # What another node knows does not come again.
-    data = msgspec.json.encode({k: v for k, v in document.items() if k != "awaits"})
+    kept = {key: value for key, value in document.items() if key != "awaits"}
+    data = msgspec.json.encode({**kept, "schema": _FORMAT})
+    check_document(file, _FORMAT, SinkError)
     try:
         write_atomically(file, data, mode=0o600, durable=True)
     except OSError as error:
@@ -133,6 +137,7 @@ def remember(state: Path, document: Mapping[str, Any]) -> None:
 
 def forget(state: Path) -> None:
     """Removes what :func:`remember` kept. Raises SinkError."""
+    check_document(state / _FILE, _FORMAT, SinkError)
     try:
         (state / _FILE).unlink(missing_ok=True)
     except OSError as error:
@@ -145,6 +150,7 @@ def recall(
     """Returns the assignment of an earlier process, or None. Raises ConfigError where it cannot be
     read."""
     file = state / _FILE
+    check_document(file, _FORMAT, ConfigError)
     try:
         with file.open("rb") as stream:
             data = stream.read(_MAX_BYTES)
@@ -251,6 +257,7 @@ class Agent:
         Raises as :meth:`reload`.
         """
         with self._lock:
+            check_document(self._state / _FILE, _FORMAT, ConfigError)  # before anything changes
             given = NodeAssignment()
             if document is not None:
                 given = read_assignments(document, self._folder, self._programs)

@@ -10,14 +10,18 @@ from pathlib import Path
 
 import msgspec
 
+from edgesdk.errors import UsageError
 from edgesdk.files import write_atomically
 from edgesdk.graph.operators.identify import Identify, TrackSample
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.identity.directory import SECOND, CameraIdentities, IdentityDirectory, Person
 from edgesdk.identity.travel import TravelTimes
 from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.stores import check_folder, mark_folder
 
 log = logging.getLogger(__name__)
+
+_FORMAT = 1
 
 
 class NodeIdentities:
@@ -85,15 +89,22 @@ class NodeIdentities:
         for key, file in self._files.items():
             counts = self.directories[key].travel.export()
             try:
+                mark_folder(file.parent, _FORMAT)
                 write_atomically(file, msgspec.json.encode(counts))
-            except OSError as error:
+            except (OSError, UsageError) as error:
                 log.warning("how long people take between cameras cannot be saved: %s", error)
 
 
 def _read_travel(file: Path | None) -> TravelTimes:
+    if file is None:
+        return TravelTimes()
     try:
-        data = b"{}" if file is None else file.read_bytes()
+        check_folder(file.parent, _FORMAT)
+        data = file.read_bytes()
         return TravelTimes(msgspec.json.decode(data, type=dict[str, dict[str, dict[int, float]]]))
+    except UsageError as error:
+        log.error("stored travel times are not used: %s", error)
+        return TravelTimes()
     except FileNotFoundError:
         return TravelTimes()
     except (OSError, msgspec.DecodeError) as error:

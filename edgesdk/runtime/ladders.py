@@ -16,25 +16,40 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from edgesdk.balance.ladder import PERIOD_NS, LadderPolicy, Pressure, Rung
+from edgesdk.errors import UsageError
 from edgesdk.files import write_atomically
 from edgesdk.graph.ladders import Ladder, add_ladders
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedRung
 from edgesdk.runtime.node_spec import NodeSpec, state_directory
 from edgesdk.runtime.pipeline_stages import ActiveStages, FrameTask, Stage, StageGraph
-from edgesdk.runtime.score_heads import read_heads
+from edgesdk.runtime.score_heads import check_heads, read_heads
+from edgesdk.stores import check_folder, mark_folder
 
 if TYPE_CHECKING:
     from edgesdk.runtime.camera import CameraFeed
 
 log = logging.getLogger(__name__)
 
+_FORMAT = 1
 _LOST = ("deadline", "queue", "overrun", "thinned")
+
+
+def check_ladders(state: Path) -> None:
+    """Raises UsageError if the ladders in the node's folder *state*, or the score heads that they
+    were measured with, have a newer format."""
+    check_folder(state / "ladders", _FORMAT)
+    check_heads(state)
 
 
 def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
     """Returns what was measured, by camera and operator id; *state* is the node's folder.
 
     What was measured before the camera's model was adapted does not hold any more."""
+    try:
+        check_ladders(state)
+    except UsageError as error:
+        log.error("ladders are not applied: %s", error)
+        return {}
     found = {}
     for file in sorted((state / "ladders").glob("*.json")):
         try:
@@ -63,7 +78,9 @@ def measured_ns(state: Path) -> int:
 def write_ladders(state: Path, camera: str, ladders: Mapping[str, Ladder]) -> Path:
     """Keeps the *ladders* of a camera, by operator id, beside those that it has. Returns the file.
 
-    Raises OSError."""
+    Raises OSError, and as :func:`check_ladders`."""
+    check_ladders(state)
+    mark_folder(state / "ladders", _FORMAT)
     known = {
         operator: one for (name, operator), one in read_ladders(state).items() if name == camera
     }

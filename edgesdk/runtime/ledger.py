@@ -12,6 +12,7 @@ import fcntl
 import json
 import mmap
 import os
+import re
 import struct
 import threading
 import time
@@ -29,9 +30,12 @@ from edgesdk.errors import SinkError
 from edgesdk.files import write_atomically
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.records import FrameState, ResultRecord
+from edgesdk.stores import check_version
 
 _LOOKS = 1000
-_MAGIC = b"EDGEJRN1"
+_FORMAT = 1  # of both files of a journal
+_MAGIC = b"EDGEJRN%d" % _FORMAT
+_ANY_MAGIC = re.compile(rb"EDGEJRN(\d{1,9})")
 _HEADER = 4096
 _SLOT = 64
 _FIELDS = struct.Struct("<IIQQQII")  # channel + 1, incarnation, sequence, utc, mono, width, height
@@ -230,7 +234,8 @@ class Journal:
     The files lie in *directory*, under *name*; only one process has them at a time. ``unfinished``
     are the entries that an earlier process left, ``incarnations`` the last incarnation of each
     camera that it knew: a later run starts above it, so that no key is used twice. Entries belong
-    to one thread. Raises SinkError if the files cannot be written or another process has them.
+    to one thread. Raises SinkError if the files cannot be written, have a newer format, or another
+    process has them.
     """
 
     def __init__(self, directory: Path, name: str) -> None:
@@ -247,10 +252,15 @@ class Journal:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             size = _HEADER + _SLOTS * _SLOT
             before = os.pread(self._fd, size, 0)
+            if magic := _ANY_MAGIC.match(before):
+                check_version(self._slots_path, int(magic[1]), _FORMAT, SinkError)
             # Space is reserved now: a full disk must not become a SIGBUS at a store later.
             os.ftruncate(self._fd, 0)
             os.posix_fallocate(self._fd, 0, size)
             self._map = mmap.mmap(self._fd, size)
+        except SinkError:
+            os.close(self._fd)
+            raise
         except BlockingIOError:
             os.close(self._fd)
             raise SinkError(

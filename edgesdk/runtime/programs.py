@@ -19,12 +19,14 @@ import msgspec
 
 from edgesdk.errors import ConfigError, ProgramError
 from edgesdk.graph.application import program_folder
+from edgesdk.stores import check_folder, mark_folder
 
 CHUNK_BYTES = 512 << 10
 MAX_ZIP_BYTES = 64 << 20
 _MAX_BYTES = 512 << 20
 _MAX_FILES = 2000
 _MAX_PROGRAMS = 64
+_FORMAT = 1
 _PREFIX = "program/"
 _DATE = (1980, 1, 1, 0, 0, 0)
 
@@ -148,11 +150,13 @@ class ProgramStore:
         folder = self._folder / piece.sha256
         part = self._folder / f".{piece.sha256}.part"
         with self._lock:
+            check_folder(self._folder, _FORMAT, ProgramError)
             if folder.is_dir():
                 folder.touch()
                 return piece.size
             try:
                 self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                mark_folder(self._folder, _FORMAT, ProgramError)
                 with part.open("ab") as out:
                     if piece.data and out.tell() == piece.offset:
                         out.write(piece.data)
@@ -174,6 +178,7 @@ class ProgramStore:
         others as they are. Raises ConfigError where the program is not here."""
         if not re.match(rf"{_PREFIX}[0-9a-f]{{64}}/", app):
             return app
+        check_folder(self._folder, _FORMAT, ConfigError)
         digest, _, rest = app.removeprefix(_PREFIX).partition("/")
         if not (self._folder / digest).is_dir():
             raise ConfigError(f"the program {digest[:12]} of {rest} is not on this node")

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.errors import UsageError
 from edgesdk.files import write_atomically
 from edgesdk.graph.compiler import operator_id
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -21,10 +22,12 @@ from edgesdk.graph.plan import PlannedOperator
 from edgesdk.models.score_head import FLOOR, ScoreHead, brightened, gain_of, glance
 from edgesdk.records import Provenance
 from edgesdk.runtime.request import ImageRegion
+from edgesdk.stores import check_folder, mark_folder
 from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)
 
+_FORMAT = 1
 _LOOK_NS = 2_000_000_000
 _KEPT = 5
 # One frame in ten, whatever the rate at which an application samples them.
@@ -59,11 +62,20 @@ class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
         return self.trial if tried else self.head
 
 
+def check_heads(state: Path) -> None:
+    """Raises UsageError if the score heads in the node's folder *state* have a newer format."""
+    check_folder(state / "heads", _FORMAT)
+
+
 def read_heads(state: Path, camera: str) -> dict[str, AdaptedModel]:
     """Returns what was learnt on *camera*, by the card's digest; *state* is the node's folder."""
     file = state / "heads" / f"{camera}.json"
     try:
+        check_heads(state)
         return msgspec.json.decode(file.read_bytes(), type=dict[str, AdaptedModel])
+    except UsageError as error:
+        log.error("score heads are not applied: %s", error)
+        return {}
     except FileNotFoundError:
         return {}
     except (OSError, msgspec.DecodeError) as error:
@@ -72,7 +84,10 @@ def read_heads(state: Path, camera: str) -> dict[str, AdaptedModel]:
 
 
 def write_heads(state: Path, camera: str, digest: str, model: AdaptedModel) -> Path:
-    """Keeps the heads of the model whose card has *digest*. Returns the file. Raises OSError."""
+    """Keeps the heads of the model whose card has *digest*. Returns the file.
+
+    Raises OSError, and UsageError where the stored heads have a newer format."""
+    mark_folder(state / "heads", _FORMAT)
     file = state / "heads" / f"{camera}.json"
     write_atomically(file, msgspec.json.encode({**read_heads(state, camera), digest: model}))
     return file

@@ -18,14 +18,17 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from edgesdk.errors import SinkError
 from edgesdk.redaction import redact
+from edgesdk.stores import check_database
 
 _log = logging.getLogger("edgesdk.store")
 
+_FORMAT = 1
 _RETRY_DISK_S = 1.0
 _WRITE_RECORDS = 512
 _WRITE_BYTES = 4 << 20
@@ -187,8 +190,8 @@ class DiskOutbox(Outbox):
     """Keeps records in the file *path*, which one process at a time may use.
 
     A file that is no database, or a broken one, is set aside under another name. Raises SinkError
-    where another process uses the file, or its folder cannot be made; a disk that is full is no
-    error: it shows in :meth:`counts`.
+    where another process uses the file, it has a newer format, or its folder cannot be made; a disk
+    that is full is no error: it shows in :meth:`counts`.
     """
 
     def __init__(
@@ -198,6 +201,11 @@ class DiskOutbox(Outbox):
         self._path = path
         self._note = on_note or _log.warning
         self._lock_file = _lock(path)
+        try:
+            check_database(path, _FORMAT, SinkError)
+        except SinkError:
+            os.close(self._lock_file)
+            raise
         # _changed guards the counters and the queue of what is not yet on the disk; it is held
         # shortly, never while the disk works. _disk guards the database; taken before _changed.
         self._disk = threading.Lock()
@@ -375,11 +383,12 @@ class DiskOutbox(Outbox):
     def _try_open(self) -> bool:
         try:
             self._open()
-        except (sqlite3.Error, OSError) as error:
+        except (sqlite3.Error, OSError, SinkError) as error:
             self._fail(error)
         return self._database is not None
 
     def _open(self) -> None:
+        check_database(self._path, _FORMAT, SinkError)  # again: the disk may have been away
         os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         database = sqlite3.connect(self._path, timeout=1.0, check_same_thread=False)
         try:
@@ -387,6 +396,9 @@ class DiskOutbox(Outbox):
                 database.execute(pragma)
             with database:
                 database.execute(_SCHEMA)
+            if not database.execute("PRAGMA user_version").fetchone()[0]:
+                with suppress(sqlite3.OperationalError):  # on a full disk it is still delivered
+                    database.execute(f"PRAGMA user_version = {_FORMAT}")
             stored, size, last = database.execute(
                 "SELECT COUNT(*), SUM(LENGTH(payload)), MAX(sequence) FROM records"
             ).fetchone()
@@ -399,7 +411,7 @@ class DiskOutbox(Outbox):
             self._sequence = max(self._sequence, last or 0)
             self._changed.notify_all()
 
-    def _fail(self, error: sqlite3.Error | OSError) -> None:
+    def _fail(self, error: sqlite3.Error | OSError | SinkError) -> None:
         """Remembers the disk's error; renames a damaged database. Call it with _disk held."""
         text = f"outbox {self._path}: {error}"
         broken = isinstance(error, sqlite3.DatabaseError) and type(error) is sqlite3.DatabaseError
