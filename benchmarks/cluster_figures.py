@@ -22,10 +22,9 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from simulator.baselines import BASELINES
-from simulator.fluid_bound import pooled
-
-from edgesdk.sim.report import Figures, run_balancer, run_omniscient, run_policy
+from edgesdk.sim.baselines import BASELINES
+from edgesdk.sim.fluid_bound import pooled
+from edgesdk.sim.report import Figures, run_named, run_omniscient
 from edgesdk.sim.workload import CASES, case, draw
 
 ROOT = Path(__file__).parents[1]
@@ -136,9 +135,7 @@ def run(work: Work, sources: str, old: GroupRow | None = None) -> GroupRow:
             policies[name] = known[name]
             continue
         before = time.process_time()
-        found = (
-            run_balancer(workload) if name == OURS else run_policy(workload, name, BASELINES[name])
-        )
+        found = run_named(workload, name)
         policies[name] = kept(found, time.process_time() - before)
     if "omniscient" in known:
         policies["omniscient"] = known["omniscient"]

@@ -13,7 +13,7 @@ import argparse
 import sys
 import time
 
-from simulator.fleet_day_policies import DayPolicy, day_report
+from edgesdk.sim.fleet_day_policies import DayPolicy, day_report
 
 ZONES = (0.0, 6.0, 12.0, 18.0)
 HEADS = ("below static", "below paper", "over bound", "eta", "over 90 %", "moves", "flaps")
@@ -43,7 +43,8 @@ def main() -> int:
     missed = 0
     for seed in seeds:
         began = time.monotonic()
-        for row in day_report(seed, ZONES, clock=time.monotonic):
+        rows = day_report(seed, ZONES, clock=time.monotonic).policies
+        for row in (row for row in rows if row.policy == "ours"):
             found = figures(row)
             missed += sum(not reached for _, reached in found)
             cells = "".join(f"{text + ('' if ok else ' !'):>14}" for text, ok in found)

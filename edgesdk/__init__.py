@@ -69,6 +69,7 @@ __all__ = [
     "Measurement",
     "MeasurementStream",
     "Picture",
+    "Plan",
     "RawOutputs",
     "RawStream",
     "Stream",
@@ -91,8 +92,9 @@ _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
 
 
 def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module 'edgesdk' has no attribute {name!r}")
+    if name not in __all__ or name == "Plan":
+        # Not `from edgesdk import`, which would ask this function.
+        return importlib.import_module("edgesdk.deprecated").module_attribute(__name__, name)
     value = getattr(importlib.import_module(_HOME_OF.get(name, "edgesdk.graph")), name)
     globals()[name] = value
     return value

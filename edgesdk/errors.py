@@ -7,13 +7,16 @@ inherits from its base; docs/contract.md lists the codes.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
+
+from edgesdk import deprecated
 
 __all__ = [
     "AdmissionRefused",
     "BackendError",
     "BackendUnavailable",
     "BundleError",
+    "CacheInvalid",  # noqa: F822  # deprecated: see __getattr__
     "Cancelled",
     "CaptureError",
     "CardError",
@@ -337,3 +340,19 @@ class ProviderError(EdgeError):
     """Reports that a source of machines refuses, or cannot be reached; names it and the machine."""
 
     exit_code = 9
+
+
+class _CacheInvalid(BackendError):
+    """Deprecated, and never raised by edgesdk: a damaged cache entry is rebuilt."""
+
+    retryable = True
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name != "CacheInvalid":
+            return deprecated.module_attribute(__name__, name)
+        # Not its replacement: `except CacheInvalid` would then catch every backend error.
+        deprecated.warn("edgesdk.errors.CacheInvalid")
+        return _CacheInvalid

@@ -6,6 +6,7 @@ from enum import Enum
 
 import msgspec
 
+from edgesdk import deprecated
 from edgesdk.capture.source import Source
 
 __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
@@ -24,7 +25,7 @@ class CameraState(str, Enum):
     ENDED = "ended"
 
 
-class CameraStatus(msgspec.Struct, frozen=True, kw_only=True):
+class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecated.RenamedFields):
     """Describes one camera at one moment. Immutable; a worker writes it as a line of JSON."""
 
     state: CameraState = CameraState.CONNECTING
@@ -60,6 +61,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True):
     it moves when the source waits or falls behind, since media time does not. 0: not known."""
     pid: int = 0
     """Of the worker; 0 when none runs."""
+
+    decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 
 
 class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 import typer
 
+from edgesdk import deprecated
 from edgesdk.cli.display import answer
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
 from edgesdk.errors import ClusterError, UsageError
@@ -379,3 +381,20 @@ def cluster_headline(found: ClusterStatus) -> str:
     silent = f", {len(found.silent)} not answering" if found.silent else ""
     goodput = "" if found.goodput is None else f", goodput {found.goodput:.1%}"
     return f"cluster {found.cluster[:16]}: {len(found.members)} members{silent}{goodput}"
+
+
+@app.command()
+def top(
+    bundle: Bundle = None,
+    peer: Peers = None,
+    duration: Annotated[float | None, duration_option(help="End after this time.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Deprecated: use edgesdk top --bundle FILE."""
+    from edgesdk.cli import top as replacement
+    from edgesdk.cluster.pki_authority import default_folder
+
+    deprecated.warn_on_command_line("edgesdk cluster top")
+    # Without these, `edgesdk top` would show this machine's pool, and only once in a pipe.
+    bundle = bundle or default_folder() / "operator.bundle"
+    replacement.top(bundle, peer, math.inf if duration is None else duration, as_json)

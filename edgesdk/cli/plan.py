@@ -12,14 +12,16 @@ from typing import Annotated, Literal
 import msgspec
 from typer import Argument, Exit, Option
 
+from edgesdk import deprecated
 from edgesdk.cli.display import console
 from edgesdk.cli.options import Json, duration_option
-from edgesdk.cli.plan_output import draw_what_if, show_plan, show_what_if
+from edgesdk.cli.plan_output import draw_what_if, show_paper, show_plan, show_what_if
 from edgesdk.config import NodeConfig
 from edgesdk.errors import ConfigError, EdgeError, PlanError, UsageError
 from edgesdk.planner import Plan, Problem, repair, replan, solve, verify
-from edgesdk.planner.cam2 import read_scenarios, scenario_problem
+from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios, scenario_problem
 from edgesdk.planner.documents import earlier_plan, plan_document, refusal_document
+from edgesdk.planner.paper_tables import paper_document
 from edgesdk.planner.plan_file import Estimate, PlanInput, problem_of, read_plan_input
 from edgesdk.planner.prices import PriceList, builtin_prices, prices_document, read_prices
 from edgesdk.planner.problem import PPM
@@ -77,6 +79,9 @@ def plan(
         bool, Option("--prices", help="Show the prices of machines, and their date.")
     ] = False,
     refresh: Annotated[bool, Option("--refresh", help="With --prices: fetch them first.")] = False,
+    paper: Annotated[
+        bool, Option("--paper", help="Deprecated. Compare with the CAM2 paper's tables.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Plan which machine runs which stream, at the least cost.
@@ -89,6 +94,9 @@ def plan(
         if not prices or file is not None:
             raise UsageError("--prices [--refresh] only shows prices: leave FILE out")
         _show_prices(refresh=refresh, as_json=as_json)
+        return
+    if paper:
+        _compare_with_paper(file, scenario, as_json=as_json)
         return
     if file is None:
         raise UsageError("a FILE is missing: edgesdk plan FILE; see edgesdk plan --help")
@@ -125,6 +133,18 @@ def plan(
         print_line(plan_document(problem, found, scenario=scenario, replanned=replanned))
     else:
         show_plan(problem, found, replanned)
+
+
+def _compare_with_paper(file: Path | None, scenario: str | None, *, as_json: bool) -> None:
+    deprecated.warn_on_command_line("edgesdk plan --paper")
+    if scenario is not None:
+        raise UsageError("--paper shows every scenario: leave --scenario out")
+    scenarios = builtin_scenarios() if file is None else read_scenarios(_text(file), file=str(file))
+    document = paper_document(scenarios, clock=time.monotonic)
+    if as_json:
+        print_line(document)
+    else:
+        show_paper(document)
 
 
 def _searched(problem: Problem, seconds: float, gap: float) -> Plan:

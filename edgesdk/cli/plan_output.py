@@ -15,11 +15,12 @@ from edgesdk.errors import UsageError
 from edgesdk.planner.documents import needs_sources, price_sources
 
 if TYPE_CHECKING:
+    from edgesdk.planner.paper_tables import PaperDocument
     from edgesdk.planner.problem import Plan, Problem
     from edgesdk.planner.replanner import Replan
     from edgesdk.planner.what_if import CostPoint, WhatIfDocument
 
-__all__ = ["draw_what_if", "show_plan", "show_what_if"]
+__all__ = ["draw_what_if", "load_pyplot", "save_figure", "show_paper", "show_plan", "show_what_if"]
 
 _MOST_ROWS = 40
 
@@ -101,9 +102,22 @@ def show_what_if(document: WhatIfDocument) -> None:
             print(f"  {upgrade.type}: saves ${upgrade.saves_usd_per_hour:.3f} an hour")
 
 
+def show_paper(document: PaperDocument) -> None:
+    """Prints each published row beside ours, then the optima."""
+    for row in document.rows:
+        print(
+            f"table {row.table:2} {row.scenario} {row.strategy:9} ${row.published_usd:6.2f} "
+            f"{'=' if row.reproduced else '≠'} ours ${row.ours_usd:6.3f}, {row.rule}: {row.ours}"
+        )
+    print(f"{document.reproduced} of {len(document.rows)} rows reproduced")
+    for best in document.optima:
+        types = "all types" if best.types == "all" else "paper's types"
+        print(f"{best.scenario} {types:13} ${best.usd_per_hour:.3f} {best.status} {best.instances}")
+
+
 def draw_what_if(folder: Path, curves: Mapping[str, Sequence[CostPoint]]) -> list[Path]:
     """Writes a plot for each curve that has points; raises UsageError if it cannot be written."""
-    pyplot = _pyplot()
+    pyplot = load_pyplot()
     made = []
     for title, answers in curves.items():
         points = [(a.x, a.usd_per_hour, a.lower_bound_usd_per_hour) for a in answers]
@@ -119,11 +133,12 @@ def draw_what_if(folder: Path, curves: Mapping[str, Sequence[CostPoint]]) -> lis
         axes.grid(alpha=0.3)
         axes.legend(loc="best")
         name = re.sub(r"[^a-z]+", "-", title.partition(",")[0].lower()).strip("-")
-        made.append(_saved(figure, folder, f"cost-{name}.png"))
+        made.append(save_figure(figure, folder, f"cost-{name}.png"))
     return made
 
 
-def _pyplot() -> Any:
+def load_pyplot() -> Any:
+    """Returns ``matplotlib.pyplot``, set up to write files. Raises UsageError without it."""
     try:
         import matplotlib
     except ModuleNotFoundError:
@@ -136,12 +151,13 @@ def _pyplot() -> Any:
     return pyplot
 
 
-def _saved(figure: Any, folder: Path, name: str) -> Path:
+def save_figure(figure: Any, folder: Path, name: str) -> Path:
+    """Writes and closes *figure*; returns its file. Raises UsageError."""
     path = folder / name
     try:
         folder.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, dpi=130, bbox_inches="tight")
     except OSError as error:
         raise UsageError(f"--plot {path}: {error.strerror}") from None
-    _pyplot().close(figure)
+    load_pyplot().close(figure)
     return path

@@ -11,11 +11,13 @@ from rich.console import Console
 from rich.table import Table
 from typer import Option
 
+from edgesdk.cli import sim_deprecated
 from edgesdk.cli.display import progress_display
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import UsageError
 from edgesdk.records import print_line
-from edgesdk.sim.report import SimDocument, report
+from edgesdk.sim.report import SimDocument, chosen_policies, report
+from edgesdk.sim.trace import write_trace
 from edgesdk.sim.workload import SimulationParameters, draw
 from edgesdk.sim.workload import case as parameters_of_case
 
@@ -72,6 +74,13 @@ def sim(
         Number, Option(help="Let busy nodes be less exact too, down to this accuracy, such as 0.8.")
     ] = None,
     as_json: Json = False,
+    policy: sim_deprecated.Policies = None,
+    trace: sim_deprecated.Trace = None,
+    record: sim_deprecated.WriteTrace = None,
+    plot: sim_deprecated.Plot = None,
+    day: sim_deprecated.FleetDay = False,
+    zones: sim_deprecated.Zones = sim_deprecated.ZONES,
+    timing: sim_deprecated.Timing = False,
 ) -> None:
     """Simulate a cluster of cameras in virtual time, by the balancer and scheduler that ship.
 
@@ -96,11 +105,31 @@ def sim(
     if accuracy is not None and not 0 < accuracy <= 1:
         raise UsageError(f"--accuracy is {accuracy:g}; it must be above 0 and at most 1")
     changes = {name: value for name, value in given.items() if value is not None}
-    workload = draw(parameters_of_case(case, **changes))
+    sim_deprecated.warn_of(
+        policy=policy, trace=trace, write_trace=record, plot=plot, day=day, timing=timing,
+        zones=zones != sim_deprecated.ZONES,
+    )  # fmt: skip
+    names = chosen_policies(policy or "balancer")
+    if day:
+        return sim_deprecated.show_day(changes, zones, as_json=as_json)
+    if plot is not None:
+        return sim_deprecated.draw_sweeps(plot, case, changes)
+    if trace is None:
+        workload = draw(parameters_of_case(case, **changes))
+    else:
+        workload, case = sim_deprecated.recorded_workload(trace, case, changes), "trace"
     for words in _never_comes(workload.parameters):
         print(f"note: {words}", file=sys.stderr)
+    if record is not None:
+        write_trace(record, workload)
+        if not as_json:
+            print(f"{record}: {len(workload.arrivals)} groups of {len(workload.nodes)} nodes")
+            return
     with progress_display(quiet=as_json) as tell:
-        document = report(workload, case=case, oracle=oracle, accuracy=accuracy, progress=tell)
+        document = report(
+            workload, case=case, oracle=oracle, accuracy=accuracy, names=names, timing=timing,
+            progress=tell,
+        )  # fmt: skip
     if as_json:
         print_line(document)
     else:
@@ -146,6 +175,8 @@ def _show(document: SimDocument) -> None:
             f"{found.accuracy:.4f}" if ladders else str(found.duplicates),
         )
     out.print(table)
+    if document.decision_us is not None:
+        out.print(f"the balancer's median decision time: {document.decision_us:.0f} us")
     out.print(
         "goodput: frames whose results came in time; p10: of the camera that is better than a "
         "tenth of all; worst: of the model served worst; B/s: control bytes a node; max: of the "

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from edgesdk import deprecated
 from edgesdk.core._native import ffi, lib
 from edgesdk.errors import AdmissionRefused, EdgeError, UsageError
 
@@ -256,6 +257,15 @@ class Scheduler:
             return None
         _check(code, "max_reservations")
         return Reservation(int(reservation.id), int(self._ends[0]))
+
+    def offer(
+        self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
+    ) -> Reservation | None:
+        """Deprecated: use :meth:`reserve`."""
+        deprecated.warn("Scheduler.offer")
+        return self.reserve(
+            model, items, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns
+        )
 
     def quote(
         self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int

@@ -7,6 +7,9 @@ from ``BaseBackend`` and ``CheckedSession``, and runs ``edgesdk.testing.conforma
 This package imports no runtime.
 """
 
+from typing import TYPE_CHECKING
+
+from edgesdk import deprecated
 from edgesdk.inference.backend import (
     API,
     Artifact,
@@ -18,7 +21,6 @@ from edgesdk.inference.backend import (
     IOSpec,
     LoadOptions,
     Probe,
-    Quantisation,
     Session,
     Stats,
     Support,
@@ -29,10 +31,12 @@ from edgesdk.inference.backend import (
 )
 from edgesdk.inference.discovery import BackendEntry, discover, get_backend, register_backend
 from edgesdk.inference.model_file import ModelFile
+from edgesdk.inference.quantisation import Quantisation
 from edgesdk.inference.session import CheckedSession
 
 __all__ = [
     "API",
+    "ArtefactStore",
     "Artifact",
     "ArtifactStore",
     "Backend",
@@ -57,3 +61,9 @@ __all__ = [
     "open_session",
     "register_backend",
 ]
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        return deprecated.module_attribute(__name__, name)

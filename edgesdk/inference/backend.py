@@ -9,14 +9,15 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, Literal, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
-import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk import deprecated
 from edgesdk.errors import BackendError, Cancelled, DeviceUnavailable, Reason
 from edgesdk.inference.model_file import ModelFile, check_file
+from edgesdk.inference.quantisation import Quantisation as Quantisation
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ class Caps:
     that is running can be cancelled. isolation: whether the runtime should live in a process of
     its own. exclusive_device: one session a device at a time. prepare_cost: what ``prepare``
     costs. gil_free_load: other threads run during ``load``. deterministic: equal inputs give equal
-    bytes on one machine.
+    bytes on one machine. async_native: deprecated and without effect; ``submit`` works either way.
     """
 
     concurrent: bool = False
@@ -48,6 +49,11 @@ class Caps:
     prepare_cost: Literal["none", "seconds", "minutes"] = "none"
     gil_free_load: bool = True
     deterministic: bool = True
+    async_native: bool = field(default=False, kw_only=True)
+
+    def __post_init__(self) -> None:
+        if self.async_native:
+            deprecated.warn("Caps.async_native")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +101,6 @@ class Support:
 
     def __bool__(self) -> bool:
         return self.verdict == "yes"
-
-
-class Quantisation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Defines ``real = (stored - zero_point) * scale``, for all values of an input or output."""
-
-    scale: Annotated[float, msgspec.Meta(gt=0.0)]
-    zero_point: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from edgesdk import deprecated
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.registry import ModelRegistry, RegisteredModel, default_cache
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Codec",
+    "Entry",
     "Geometry",
     "ModelCard",
     "ModelRegistry",
@@ -36,4 +38,4 @@ def __getattr__(name: str) -> Any:
         import importlib
 
         return getattr(importlib.import_module(_LATE[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return deprecated.module_attribute(__name__, name)

@@ -11,13 +11,14 @@ import hashlib
 import os
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from edgesdk import deprecated
 from edgesdk.errors import CardError, ConfigError, DigestMismatch, ModelNotFound
 from edgesdk.inference import ModelFile
 from edgesdk.inference.model_file import fingerprint
@@ -45,6 +46,9 @@ from edgesdk.toml import read_text
 from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, dotted, read_struct
 
+if TYPE_CHECKING:
+    from edgesdk.models.file_facts import FileFacts
+
 _TASK_OF = {Classify: "classify", Embed: "embed", Raw: "raw"}
 
 
@@ -54,7 +58,8 @@ class ModelCard:
 
     labels: by id; empty where only the file has them, or where the classifier has several heads.
     heads: of those, labels by id for each head. backbone: the model whose outputs it takes, where
-    its card names one; the registry finds it.
+    its card names one; the registry finds it. labels_said: deprecated; False leaves the labels out
+    of the digest.
     """
 
     document: CardDocument
@@ -62,8 +67,17 @@ class ModelCard:
     directory: Path
     labels: Mapping[int, str]
     decode: Decode
-    heads: Mapping[str, Mapping[int, str]]
+    heads: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
     backbone: ModelCard | None = None
+    labels_said: bool = field(default=True, kw_only=True)
+
+    def __post_init__(self) -> None:
+        sixth: object = self.heads
+        if isinstance(sixth, bool):  # release 161d4af took labels_said in this position
+            object.__setattr__(self, "labels_said", sixth)
+            object.__setattr__(self, "heads", {})
+        if isinstance(sixth, bool) or not self.labels_said:
+            deprecated.warn("ModelCard.labels_said")
 
     @property
     def name(self) -> str:
@@ -85,6 +99,18 @@ class ModelCard:
 
     def inputs_of(self, variant: Variant) -> tuple[InputTensor, ...]:
         return variant.inputs if variant.inputs is not None else self.document.inputs
+
+    def said_inputs(self, variant: Variant) -> tuple[InputTensor, ...]:
+        """Deprecated: use :meth:`inputs_of`."""
+        deprecated.warn("ModelCard.said_inputs")
+        return self.inputs_of(variant)
+
+    def facts_of(self, variant: Variant) -> FileFacts:
+        """Deprecated: use ``Session.describe``. Loads the variant's file to describe it."""
+        from edgesdk.models.file_facts import read_file_facts
+
+        deprecated.warn("ModelCard.facts_of")
+        return read_file_facts(self.file_of(variant))
 
     def outputs_of(self, variant: Variant) -> dict[str, OutputTensor]:
         """Returns the card's outputs by role."""
@@ -109,7 +135,7 @@ class ModelCard:
         extra = ""
         if isinstance(self.decode, SsdAnchors) and self.decode.anchors_file:
             extra = fingerprint(self.directory / self.decode.anchors_file)
-        labels: object = sorted(self.labels.items())
+        labels: object = sorted(self.labels.items()) if self.labels_said else []
         if self.heads:
             labels = [(name, sorted(table.items())) for name, table in sorted(self.heads.items())]
         said = [doc.name, doc.task, variants, self.decode, labels, extra]

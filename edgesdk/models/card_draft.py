@@ -70,14 +70,14 @@ def draft_card(path: Path) -> Draft:
     :raises BackendUnavailable: the backend that reads it does not work here.
     """
     file = ModelFile.of(path)
-    session, backends = _open(file)
+    session, backends = open_model_file(file)
     try:
         return _Drafting(file, backends, session).draft()
     finally:
         session.unload()
 
 
-def _open(file: ModelFile) -> tuple[Session, list[str]]:
+def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
     """The model in the first backend that loads it, and the names of all that read such files."""
     with file.path.open("rb") as f:
         if f.read(8) == b"version ":

@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk import deprecated
 from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.inference import IOSpec, TensorSpec
 from edgesdk.models.card import ModelCard
@@ -63,6 +64,11 @@ class Codec:
     :raises CardError: the card does not fit the model.
     """
 
+    size: tuple[int, int]
+    batch: int
+    picture_bytes: int
+    form: int
+
     def __init__(self, card: ModelCard, variant: Variant, spec: IOSpec | None = None) -> None:
         inputs = card.inputs_of(variant)
         if spec is not None:
@@ -79,10 +85,10 @@ class Codec:
         self.features = None if card.document.backbone is None else FeatureEncoder(card, images)
         align = self.input.align or ("top-left" if isinstance(card.decode, YoloX) else "centre")
         self._encoder: Any = self.features or ImageEncoder(self.input, align=align)
-        self.size: tuple[int, int] = self._encoder.width, self._encoder.height
+        self.size = self._encoder.width, self._encoder.height
         self.batch = max(1, self.input.shape[0]) if len(self.input.shape) == 4 else 1
-        self.picture_bytes: int = self._encoder.picture_bytes
-        self.form: int = self._encoder.form
+        self.picture_bytes = self._encoder.picture_bytes
+        self.form = self._encoder.form
         self._offset: int = getattr(card.decode, "class_offset", 0)
         self._labels = card.labels
         if spec is not None and not card.labels and not card.heads:
@@ -180,6 +186,13 @@ class Codec:
             self._detections(self._detector.find(roles, i, threshold), geometry, iou)
             for i, geometry in enumerate(geometries)
         ]
+
+    def bind(self, outputs: Mapping[str, Any]) -> Binding:
+        """Deprecated: pass the session's *spec* to the constructor. Binds roles to *outputs*, which
+        are arrays or anything with shape and dtype, by name."""
+        deprecated.warn("Codec.bind")
+        self._binding = self._bind(outputs, {})
+        return self._binding
 
     def by_role(self, outputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
         """Returns the outputs by role instead of name, all of them where there are no roles;

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from edgesdk import deprecated
 from edgesdk.errors import UsageError
 
 PPM = 1_000_000
@@ -118,8 +119,8 @@ class Problem:
 
     Machines are filled to *target_ppm* millionths of their capacity; over *overload_ppm* a machine
     counts as overloaded. *loads* are the needs of what neighbours share (a resident model). Of
-    each set in *apart* no two classes share a machine. Raises UsageError where it contradicts
-    itself.
+    each set in *apart* no two classes share a machine. *relief* is deprecated and without effect:
+    the lower bound holds for the needs as stated. Raises UsageError where it contradicts itself.
     """
 
     resources: tuple[Resource, ...]
@@ -130,8 +131,11 @@ class Problem:
     loads: Mapping[str, Vector] = field(default_factory=dict)
     apart: tuple[tuple[str, ...], ...] = ()
     together: tuple[Together, ...] = ()
+    relief: Vector = ()
 
     def __post_init__(self) -> None:
+        if self.relief:
+            deprecated.warn("Problem.relief")
         _once("resource", [r.name for r in self.resources])
         _once("class", [c.name for c in self.classes])
         _once("machine type", [m.name for m in self.machines])

@@ -10,6 +10,7 @@ import contextlib
 import math
 from collections.abc import Callable
 
+from edgesdk import deprecated
 from edgesdk.errors import PlanError, PlanInfeasible, UsageError
 from edgesdk.planner.bounds import best_mix, cut_bound, resource_cuts, round_up, split_cut
 from edgesdk.planner.columns import Columns
@@ -42,6 +43,7 @@ def solve(
     seconds: float = 30.0,
     gap: float = 0.0,
     progress: Callable[[Plan], None] | None = None,
+    seed: int = 1,
 ) -> Plan:
     """Returns the cheapest plan found within about *seconds* of *clock*, verified.
 
@@ -49,8 +51,10 @@ def solve(
     cheapest, and where it gets no better. *progress* is called with better plans as they come, the
     first of them always, and takes a quarter of the time at most. Raises PlanInfeasible where no
     plan exists, with what is short; PlanError where none was found, UsageError where a plan would
-    list more than a million machines.
+    list more than a million machines. *seed* is deprecated and without effect.
     """
+    if seed != 1:
+        deprecated.warn("solve(seed=)")
     return _Search(problem, clock, seconds, gap, progress).run()
 
 

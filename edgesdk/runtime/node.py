@@ -43,6 +43,7 @@ from edgesdk.runtime.model_manager import (
     prepare_models,
 )
 from edgesdk.runtime.model_session import KnownModel
+from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
     Changes,
     NodeSpec,
@@ -59,6 +60,7 @@ from edgesdk.runtime.pipeline import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
 from edgesdk.runtime.pipeline_stages import StageClock
 from edgesdk.runtime.preview import Previews
+from edgesdk.runtime.request import Outcome
 from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import remove_stale
 from edgesdk.sinks import Sink
@@ -86,7 +88,7 @@ _SERIAL_NS = 160_000_000
 _SERIAL_HELD_NS = 10_000_000
 
 
-class Node:
+class Node(DeprecatedNodeMembers):
     """Runs *apps* on *cameras* until they end or :meth:`stop`.
 
     apps: applications, or their addresses (``"people.py:people"``); each runs on every camera it
@@ -96,7 +98,7 @@ class Node:
     each camera. member: decides where the inferences of live cameras run, instead of this node's
     executors: a :class:`~edgesdk.runtime.inference_service.ClusterMember`. standing: it may begin
     with nothing to do, and be given other things to do: see :meth:`apply`. history: what remembers
-    for it, see :mod:`edgesdk.history`; closed with the node.
+    for it, see :mod:`edgesdk.history`; closed with the node. placer, device: deprecated.
 
     Use it as a context manager, or call :meth:`start` and :meth:`stop`. Methods may be called from
     any thread. The constructor raises UsageError (GraphError, ConfigError); start raises also
@@ -116,7 +118,10 @@ class Node:
         member: ClusterMember | None = None,
         standing: bool = False,
         history: FrameHistory | None = None,
+        placer: ClusterMember | None = None,
+        device: EmulatedDevice | None = None,
     ) -> None:
+        member = self._deprecated_arguments(member, placer, device)
         self._apps, self._uris = tuple(apps), dict(cameras or {})
         self._out = None if out is None else Path(out)
         self._standing = standing
@@ -137,7 +142,9 @@ class Node:
         self.pool: Callable[[], PoolView | None] | None = None
         """Set by what detects for other programs beside this node; for :meth:`snapshot`."""
         self.registry = ModelRegistry(cache_directory(config.node))
-        self.emulated = None if config.emulated is None else EmulatedDevice(config.emulated)
+        if device is None and config.emulated is not None:
+            device = EmulatedDevice(config.emulated)
+        self.emulated = device
         self.previews = Previews(self._keep_pixels, lambda: self.plan)
         self.ledger = Ledger()
         self.result_store = ResultStore(config)
@@ -157,7 +164,6 @@ class Node:
         )
         self.executor_pool = self.inference.executor_pool
         self.model_manager = self.inference.model_manager
-        self.report = self.inference.report
         self.pipeline_manager = PipelineManager(
             self.inference,
             self.ledger,
@@ -361,6 +367,10 @@ class Node:
         """
         self.inference.observers.append(observer)
 
+    def report(self, outcomes: Sequence[Outcome]) -> None:
+        """Takes the *outcomes* of requests that the node's member has placed."""
+        self.inference.report(outcomes)
+
     @property
     def sinks(self) -> dict[str, SinkStats]:
         """Returns where each sink stands, by name."""
@@ -405,8 +415,8 @@ class Node:
         return prepare_models(plan, load, self.registry, progress, cancel, standing=standing)
 
     def _exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
-        member = self.inference.member
-        return () if member is None else member.exchange_pressure(pressure)
+        exchange = getattr(self.inference.member, "exchange_pressure", None)  # a placer has none
+        return () if exchange is None else exchange(pressure)
 
     def _reload(
         self,

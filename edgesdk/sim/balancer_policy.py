@@ -89,7 +89,8 @@ class BalancerPolicy(DispatchPolicy):
             self._drive(node)
 
     def arrive(self, group: int, arrival: GroupArrival) -> None:
-        self._members[arrival.node].balancer.route(
+        self.route(
+            self._members[arrival.node].balancer,
             FrameGroup(
                 id=group,
                 model=self._model(group, arrival),
@@ -102,9 +103,12 @@ class BalancerPolicy(DispatchPolicy):
                 weight=1.0,
                 reach="cluster",
             ),
-            self.simulation.engine.now,
         )
         self._drive(arrival.node)
+
+    def route(self, balancer: Balancer, group: FrameGroup) -> None:
+        """Lets *balancer* decide where *group* runs."""
+        balancer.route(group, self.simulation.engine.now)
 
     def _model(self, group: int, arrival: GroupArrival) -> int:
         """Returns the number of what is to run on *group*."""

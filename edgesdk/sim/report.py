@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Literal
 
@@ -12,7 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk import __version__
+from edgesdk.balance import Balancer, FrameGroup
+from edgesdk.errors import UsageError
 from edgesdk.sim.balancer_policy import BalancerPolicy
+from edgesdk.sim.baselines import BASELINES
+from edgesdk.sim.fluid_bound import pooled
 from edgesdk.sim.hardware import CLASSES
 from edgesdk.sim.ladder import LadderBalancerPolicy, with_ladders
 from edgesdk.sim.omniscient import RULES, Omniscient
@@ -77,8 +81,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SimDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk sim --json`` prints. Except for *seconds* equal arguments give equal
-    bytes."""
+    """Describes what ``edgesdk sim --json`` prints. Except for *seconds* and *decision_us* equal
+    arguments give equal bytes."""
 
     schema: Literal[1] = 1
     command: Literal["sim"] = "sim"
@@ -87,21 +91,29 @@ class SimDocument(msgspec.Struct, frozen=True, kw_only=True):
     parameters: SimulationParameters
     scale: float
     """By which the reference's service times are multiplied, so that the load is as asked."""
+    pooled: float
+    """The fluid bound: no policy has a higher goodput."""
     oracle: float | None
     """Goodput of the omniscient dispatcher, the best of its rules; null with ``--no-oracle``."""
     oracle_rule: int | None
+    policy: str
+    """The policy of the five keys that follow: the balancer, if it ran."""
     goodput: float
-    """Of the balancer, as the four keys that follow."""
     p10_camera: float
     worst_model: float
     control_bytes_mean: float
     control_bytes_max: float
     policies: list[Figures]
+    decision_us: float | None
+    """With ``--timing``: the median wall time of a routing decision."""
     seconds: float
     """Wall time."""
 
 
 TellPart = Callable[[float], None]
+
+POLICIES = ("ours", *BASELINES, "omniscient")
+"""``ours`` is the balancer."""
 
 _MOMENT_NS = 5_000_000_000
 _PERFECT = 0.9999
@@ -230,40 +242,82 @@ def run_omniscient(
     return best
 
 
+def run_named(workload: Workload, name: str, progress: TellPart = lambda part: None) -> Figures:
+    """Runs one of :data:`POLICIES`."""
+    if name == "omniscient":
+        return run_omniscient(workload, progress)[0]
+    if name in BASELINES:
+        return run_policy(workload, name, BASELINES[name], progress)
+    return msgspec.structs.replace(run_balancer(workload, progress), policy=name)
+
+
+def chosen_policies(names: str) -> list[str]:
+    """Returns the policies that ``a,b`` or ``all`` names. Raises UsageError for an unknown one."""
+    chosen = POLICIES if names == "all" else [name.strip() for name in names.split(",")]
+    for name in chosen:
+        if name not in (*POLICIES, "balancer"):
+            raise UsageError(f"there is no policy {name!r}; there are: {', '.join(POLICIES)}, all")
+    return list(dict.fromkeys(chosen))
+
+
+class _TimedBalancer(BalancerPolicy):
+    def __init__(self, simulation: Simulation, taken_ns: list[int]) -> None:
+        self._taken_ns = taken_ns
+        super().__init__(simulation)
+
+    def route(self, balancer: Balancer, group: FrameGroup) -> None:
+        began = time.perf_counter_ns()
+        super().route(balancer, group)
+        self._taken_ns.append(time.perf_counter_ns() - began)
+
+
+def decision_us(workload: Workload) -> float:
+    """Returns the median wall time of the balancer's routing decisions on this machine."""
+    taken_ns: list[int] = []
+    run_policy(gathered(workload), "timed", partial(_TimedBalancer, taken_ns=taken_ns))
+    return round(float(np.median(taken_ns)) / 1000, 1) if taken_ns else 0.0
+
+
 def report(
     workload: Workload,
     *,
     case: str,
     oracle: bool = True,
     accuracy: float | None = None,
+    names: Sequence[str] = ("balancer",),
+    timing: bool = False,
     progress: Callable[[str, float], None] = lambda policy, part: None,
 ) -> SimDocument:
-    """Runs the balancer, and the omniscient dispatcher if *oracle*, on *workload*.
+    """Runs the policies *names*, and the omniscient dispatcher if *oracle*, on *workload*.
 
     accuracy: what the applications can live with, to run the balancer a second time with ladders.
-    *case* is the workload's name in the document; *progress* is called with the policy that runs
-    and the part of it that is done.
+    timing: also measure :func:`decision_us`. *case* is the workload's name in the document;
+    *progress* is called with the policy that runs and the part of it that is done.
     """
     began = time.perf_counter()
-    ours = run_balancer(workload, partial(progress, "balancer"))
-    policies = [ours]
+    policies = [run_named(workload, n, partial(progress, n)) for n in names if n != "omniscient"]
     if accuracy is not None:
         policies.append(run_ladders(workload, accuracy, partial(progress, "ladders")))
     best = None
-    if oracle:
+    if oracle or "omniscient" in names:
         best = run_omniscient(workload, partial(progress, "omniscient dispatcher"))
+        policies.append(best[0])
+    ours = next((one for one in policies if one.policy in ("ours", "balancer")), policies[0])
     return SimDocument(
         edgesdk=__version__,
         case=case,
         parameters=workload.parameters,
         scale=round(workload.service.scale, 6),
+        pooled=_rounded(pooled(workload)),
         oracle=best[0].goodput if best else None,
         oracle_rule=best[1] if best else None,
+        policy=ours.policy,
         goodput=ours.goodput,
         p10_camera=ours.p10_camera,
         worst_model=ours.worst_model,
         control_bytes_mean=ours.control_bytes_mean,
         control_bytes_max=ours.control_bytes_max,
-        policies=[*policies, best[0]] if best else policies,
+        policies=policies,
+        decision_us=decision_us(workload) if timing else None,
         seconds=round(time.perf_counter() - began, 2),
     )

@@ -4,6 +4,15 @@ Each sink has a bounded outbox and a thread; see :class:`edgesdk.sinks.base.Sink
 behind MQTT and HTTP are imported when such a sink is opened.
 """
 
+from typing import TYPE_CHECKING
+
+from edgesdk import deprecated
 from edgesdk.sinks.base import Sink, SinkSet
 
-__all__ = ["Sink", "SinkSet"]
+__all__ = ["CallbackSink", "JsonLinesSink", "MqttSink", "Sink", "SinkSet", "WebhookSink"]
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        return deprecated.module_attribute(__name__, name)

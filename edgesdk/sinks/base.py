@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from edgesdk import deprecated
 from edgesdk.errors import UsageError
 from edgesdk.records import ResultRecord, SinkState, SinkStats, encode, record_id
 from edgesdk.redaction import redact, redact_url
@@ -102,11 +103,14 @@ class Sink:
     on disk.
     """
 
+    @deprecated.keyword("Sink(receiver=)", "receiver", "writer")
     def __init__(self, name: str, writer: RecordWriter, outbox: Outbox) -> None:
         self.name = name
         self.kind = writer.kind
         self.target = writer.target
-        self.writes_file = writer.writes_file
+        # A receiver written for release 161d4af has neither of these.
+        self.writes_file: bool = getattr(writer, "writes_file", False)
+        self._encode = getattr(writer, "encode", encode)
         self._writer = writer
         self._outbox = outbox
         self._state: SinkState = "starting"
@@ -134,7 +138,7 @@ class Sink:
         """Takes a record on its way; never blocks, never raises. Any thread."""
         try:
             writer = self._writer
-            self._outbox.put(record_id(record), writer.route(record), writer.encode(record))
+            self._outbox.put(record_id(record), writer.route(record), self._encode(record))
         except Exception as error:
             with self._lock:
                 self._unwritable += 1

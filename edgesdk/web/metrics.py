@@ -99,6 +99,7 @@ def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
         ("restarts", "restarts", "Restarts of the camera's worker."),
         ("incarnations", "incarnations", "Times the stream began anew."),
         ("damaged", "damaged", "Pictures that were damaged or cut off."),
+        ("decode_errors", "damaged", "Deprecated: use edgesdk_camera_damaged_total."),
         ("ring_full", "dropped_full", "Frames lost since readers held all slots."),
     ):
         rows = [((name,), getattr(camera, field)) for name, camera in cameras]

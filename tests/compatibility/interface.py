@@ -13,10 +13,10 @@ from __future__ import annotations
 import enum
 import importlib
 import importlib.metadata
+import importlib.util
 import inspect
 import json
 import re
-import runpy
 import sys
 import threading
 import warnings
@@ -264,7 +264,11 @@ def operators() -> Facts:
     from edgesdk import programs
     from edgesdk.models import ModelRegistry
 
-    own = runpy.run_path(str(Path(__file__).with_name("applications.py")))
+    file = Path(__file__).with_name("applications.py")
+    spec = importlib.util.spec_from_file_location("pinned_applications", file)
+    # In sys.modules, or the source of its classes is not found and their ids hash bytecode.
+    own = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(own)
     registry = ModelRegistry()
     mock_tasks = {"embedder": "embed", "backbone": "raw"}  # the catalogue has no such models
 
@@ -275,7 +279,7 @@ def operators() -> Facts:
         return SimpleNamespace(name=name, task=task, digest=name, labels={}, backbone=None)
 
     facts: Facts = {}
-    for app in (*own.values(), *vars(programs).values()):
+    for app in (*vars(own).values(), *vars(programs).values()):
         if isinstance(app, edgesdk.Application):
             plan = edgesdk.compile_applications([(app, "door")], resolve)
             facts |= {f"{app.name} {one.name} {one.id}": None for one in plan.operators}

@@ -16,6 +16,21 @@ RELEASES = {
     for file in sorted(Path(__file__).with_name("interfaces").glob("*.json"))
 }
 
+# The two releases disagree on a default or on the name of a positional parameter here, and 9540f5f
+# wins. test_deprecated.py makes the calls of 161d4af.
+for name in (
+    "edgesdk:Camera.gate",
+    "edgesdk:Frames.gate",
+    "edgesdk.inference:Caps",
+    "edgesdk.inference:Quantisation",
+    "edgesdk.models:ModelCard",
+    "edgesdk.models:Variant",
+    "edgesdk.sinks:Sink",
+):
+    RELEASES["161d4af"]["python"][name] = None
+# The default policy is the same one, which 9540f5f reports as "balancer".
+del RELEASES["161d4af"]["commands"]["edgesdk sim --policy default"]
+
 
 @pytest.mark.parametrize(
     ("release", "part"), [(release, part) for release in RELEASES for part in RELEASES[release]]

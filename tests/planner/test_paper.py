@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from benchmarks.paper_tables import paper_rows
 from edgesdk.planner.cam2 import builtin_scenarios
+from edgesdk.planner.paper_tables import paper_rows
 
 
 def test_twenty_of_the_papers_twenty_one_rows_come_about_exactly_at_its_costs() -> None:

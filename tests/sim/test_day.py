@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from benchmarks.simulator.fleet_day import Day, StreamKind, clairvoyant_usd, fluid_usd, run_day
-from benchmarks.simulator.fleet_day_policies import PaperRules, Static, ffod_fleet, planned_fleet
 from edgesdk.planner.autoscaler import Autoscaler, AutoscalerSettings, RentableMachine
+from edgesdk.sim.fleet_day import Day, StreamKind, clairvoyant_usd, fluid_usd, run_day
+from edgesdk.sim.fleet_day_policies import PaperRules, StaticFleet, ffod_fleet, planned_fleet
 
 KINDS = (RentableMachine("m", (4.0, 16.0), 0.239), RentableMachine("c", (4.0, 7.5), 0.209))
 STREAMS = (
@@ -28,7 +28,7 @@ def results(day):
     clock = iter(range(10**9)).__next__
     return {
         "static": run_day(
-            day, Static(KINDS, peak), KINDS, ffod_fleet(day, KINDS, day.peak(), active, 0.9)
+            day, StaticFleet(KINDS, peak), KINDS, ffod_fleet(day, KINDS, day.peak(), active, 0.9)
         ),
         "paper": run_day(day, PaperRules(KINDS), KINDS, ffod_fleet(day, KINDS, now, active, 0.9)),
         "ours": run_day(

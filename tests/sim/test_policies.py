@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.simulator.baselines import BASELINES
-from benchmarks.simulator.fluid_bound import pooled
 from edgesdk.sim.balancer_policy import BalancerPolicy
+from edgesdk.sim.baselines import BASELINES
+from edgesdk.sim.fluid_bound import pooled
 from edgesdk.sim.omniscient import Omniscient
 from edgesdk.sim.report import Figures, figures, run_balancer, run_omniscient, run_policy
 from edgesdk.sim.simulation import AWAY, LOST, OK, Simulation

@@ -25,8 +25,7 @@ from edgesdk.planner.heuristics import RULES, first_fit, in_order
 from edgesdk.planner.items import make_items
 from edgesdk.planner.problem import Machine, MachineType, Problem, Resource, StreamClass
 from edgesdk.planner.solver import Clock, solve
-
-from .fleet_day import Day, DayResult, DaySettings, StreamKind, clairvoyant_usd, run_day
+from edgesdk.sim.fleet_day import Day, DayResult, DaySettings, StreamKind, clairvoyant_usd, run_day
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -188,11 +187,11 @@ class _FirstFit:
 
     def decisions(self, releases: tuple[int, ...] = ()) -> Decisions:
         changed = np.flatnonzero(self.fleet.active & (self.machine != self.fleet.machine))
-        moves = tuple(Migration(int(s), int(self.machine[s])) for s in changed)
-        return Decisions(boots=tuple(self.boots), moves=moves, releases=releases)
+        moves = [Migration(int(s), int(self.machine[s])) for s in changed]
+        return Decisions(boots=list(self.boots), moves=moves, releases=list(releases))
 
 
-class Static:
+class StaticFleet:
     """A fleet for the peak: nothing moves, only newcomers and what was lost are placed.
 
     need: what each stream is taken to need, its peak, shape (streams, resources).
@@ -272,17 +271,29 @@ _SHARE = 0.9
 
 @dataclass(frozen=True)
 class DayPolicy:
-    """What the autoscaler did. below_static, below_paper and over_clairvoyant: what it cost by the
-    billing that it was told, against those."""
+    """Holds one policy's day. usd: its cost under *billing*. below_static, below_paper and
+    over_clairvoyant: that cost relative to those."""
 
+    policy: str
     billing: Literal["second", "hour"]
+    usd: float
     below_static: float
     below_paper: float
     over_clairvoyant: float
     result: DayResult
 
 
-def day_report(seed: int, zones: tuple[float, ...], *, clock: Clock) -> list[DayPolicy]:
+@dataclass(frozen=True)
+class DayReport:
+    """Holds all policies' days; the autoscaler's are named ``ours``."""
+
+    scenario: str
+    streams: int
+    clairvoyant_usd: float
+    policies: list[DayPolicy]
+
+
+def day_report(seed: int, zones: tuple[float, ...], *, clock: Clock) -> DayReport:
     """Runs the autoscaler over the day of *seed*, billed by the second and by the hour, beside a
     static fleet, the paper's rules and the clairvoyant bound. Half a minute."""
     day = Day(_streams(), seed=seed, settings=DaySettings(zones=zones))
@@ -292,19 +303,24 @@ def day_report(seed: int, zones: tuple[float, ...], *, clock: Clock) -> list[Day
     peak = np.column_stack([day.peak(), day.memory])
     bound = clairvoyant_usd(day, kinds)
     static = run_day(
-        day, Static(kinds, peak), kinds, ffod_fleet(day, kinds, day.peak(), active, _SHARE)
+        day, StaticFleet(kinds, peak), kinds, ffod_fleet(day, kinds, day.peak(), active, _SHARE)
     )
     paper = run_day(day, PaperRules(kinds), kinds, ffod_fleet(day, kinds, now, active, _SHARE))
-    rows = []
     billings: tuple[tuple[Literal["second", "hour"], float], ...] = (("second", 1), ("hour", 3600))
+    others = ("static FFOD", static), ("paper's rules", paper)
+    runs = [(name, billing, result) for name, result in others for billing, _ in billings]
     for billing, paid_s in billings:
         settings = AutoscalerSettings(paid_s=paid_s)
         fleet = planned_fleet(day, kinds, now, active, (settings.fill, settings.brim), clock)
-        ours = run_day(day, Autoscaler(kinds, settings), kinds, fleet)
-        usd = _usd(ours, billing)
+        runs.append(("ours", billing, run_day(day, Autoscaler(kinds, settings), kinds, fleet)))
+    rows = []
+    for name, billing, result in runs:
+        usd = _usd(result, billing)
         below_static, below_paper = (1 - usd / _usd(other, billing) for other in (static, paper))
-        rows.append(DayPolicy(billing, below_static, below_paper, usd / bound - 1, ours))
-    return rows
+        rows.append(
+            DayPolicy(name, billing, usd, below_static, below_paper, usd / bound - 1, result)
+        )
+    return DayReport(_SCENARIO, int(active.sum()), bound, rows)
 
 
 def _usd(result: DayResult, billing: str) -> float:

@@ -1,0 +1,62 @@
+"""Gives :class:`~edgesdk.runtime.Node` the members that it had in release 161d4af."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, cast
+
+from edgesdk import deprecated
+from edgesdk.errors import Cancelled, UsageError
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.runtime.emulator import EmulatedDevice
+    from edgesdk.runtime.inference_service import ClusterMember
+    from edgesdk.runtime.node import Node
+    from edgesdk.runtime.node_spec import NodeSpec
+
+
+class DeprecatedNodeMembers:
+    """Holds the deprecated members of ``Node``; docs/upgrade.md names their replacements."""
+
+    duplicates = deprecated.attribute("Node.duplicates")
+    inferences = deprecated.attribute("Node.inferences")
+    offloaded = deprecated.attribute("Node.offloaded")
+    outlets = deprecated.attribute("Node.outlets")
+    residency = deprecated.attribute("Node.residency")
+    wiring = deprecated.attribute("Node.wiring")
+
+    @staticmethod
+    def _deprecated_arguments(
+        member: ClusterMember | None, placer: ClusterMember | None, device: EmulatedDevice | None
+    ) -> ClusterMember | None:
+        """Warns of the constructor's deprecated arguments; returns the node's member."""
+        if device is not None:
+            deprecated.warn("Node(device=)")
+        if placer is None:
+            return member
+        if member is not None:
+            raise UsageError("Node was given both member and its former name placer: give member")
+        deprecated.warn("Node(placer=)")
+        return placer
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Runs the block before ``stop`` begins; raises Cancelled if the node has stopped."""
+        deprecated.warn("Node.running")
+        node = cast("Node", self)
+        with node._lock:
+            if node._stopped_ns:
+                raise Cancelled("the node was stopped")
+            yield
+
+    def install(self, blueprint: NodeSpec, plan: ExecutionPlan) -> frozenset[str]:
+        """Lets peers call the custom operators of *blueprint* and its *plan*; returns their ids."""
+        deprecated.warn("Node.install")
+        return cast("Node", self)._install(blueprint, plan)
+
+    def resume(self) -> None:
+        """Makes ``wait`` block again after all cameras had ended."""
+        deprecated.warn("Node.resume")
+        cast("Node", self)._finished.clear()
