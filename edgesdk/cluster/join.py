@@ -1,9 +1,11 @@
 """Lets a new box join a cluster by a token that works once.
 
 The machine that holds the cluster's authority prints a token: its address, a fingerprint of the
-authority, and a secret. The box connects, checks the authority by the fingerprint, and only then
-shows the secret and the public key that it has made. It gets a certificate for that key. The
-private keys of both sides stay where they were made.
+authority, and a secret. The joining node connects and checks the authority by the fingerprint. Any
+member has a certificate of that authority, so the inviter also proves that it knows the secret,
+by a MAC over its certificate. Only then does the node send the secret and the public key that it
+has made. It gets a certificate for that key. The private keys of both sides stay where they were
+made.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ _LENGTH = struct.Struct("!H")
 _HANDSHAKE_S = 5.0
 _AT_ONCE = 8
 _NO_WAY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
-# With 80 bits of secret a guess in a year of trying is out of the question; this keeps the log and
+# With 64 bits of entropy a guess in a year of trying is out of the question; this keeps the log and
 # the processor free.
 _TRIES, _TRIES_S = 10, 60.0
 
@@ -102,6 +104,8 @@ class Invitations:
     def create(self, now: float) -> bytes:
         """Returns a new secret; of more than 16 that are open, the oldest ends."""
         secret = secrets.token_bytes(_SECRET_BYTES)
+        while not _promises_proof(secret):
+            secret = secrets.token_bytes(_SECRET_BYTES)
         self._expire(now)
         while len(self._open) >= _MAX_OPEN:
             del self._open[next(iter(self._open))]
@@ -118,6 +122,12 @@ class Invitations:
         del self._open[found]
         return True
 
+    def proofs(self, certificate: bytes, now: float) -> bytes:
+        """Returns a line for each open secret, which proves to its holder that the owner of
+        *certificate* (DER) issued it."""
+        self._expire(now)
+        return b"".join(_proof(digest, certificate) for digest in self._open)
+
     def any_open(self, now: float) -> bool:
         self._expire(now)
         return bool(self._open)
@@ -125,6 +135,22 @@ class Invitations:
     def _expire(self, now: float) -> None:
         for digest in [d for d, ends in self._open.items() if ends <= now]:
             del self._open[digest]
+
+
+def _promises_proof(secret: bytes) -> bool:
+    """Returns whether *secret* comes from an inviter that proves itself.
+
+    Earlier releases send no proof, and the token has no room for a version. So the secret itself
+    carries the mark, where nobody on the network can remove it; one in 65,536 old tokens has it by
+    chance. Searching for a secret offline still takes 2**80 hashes.
+    """
+    return hashlib.sha256(b"edgesdk join mark" + secret).digest()[:2] == bytes(2)
+
+
+def _proof(digest: bytes, certificate: bytes) -> bytes:
+    """Returns a line that follows the authority's PEM block, where earlier releases ignore it."""
+    mac = hmac.new(digest, b"edgesdk inviter" + certificate, hashlib.sha256)
+    return f"proof {mac.hexdigest()}\n".encode()
 
 
 class _Application(msgspec.Struct, frozen=True, array_like=True):
@@ -232,7 +258,10 @@ class JoinServer:
         try:
             connection.settimeout(_HANDSHAKE_S)
             with context.wrap_socket(connection, server_side=True) as secure:
-                _write(secure, pem(self._credentials.authority))
+                own = self._credentials.certificate.public_bytes(serialization.Encoding.DER)
+                with self._lock:
+                    proofs = self._invitations.proofs(own, time.monotonic())
+                _write(secure, pem(self._credentials.authority) + proofs)
                 application = msgspec.msgpack.decode(_read(secure), type=_Application)
                 _write(secure, msgspec.msgpack.encode(self._admit(application, host)))
         except (OSError, ValueError, msgspec.DecodeError) as error:
@@ -318,18 +347,24 @@ def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
     parts = (admission.certificate, key_pem(key), admission.authority, admission.revoked)
     write_whole(bundle, b"".join(parts))
     try:
-        Credentials.load(bundle)
+        joined = Credentials.load(bundle)
     except BundleError:
         bundle.unlink()
         raise
+    if not bytes.fromhex(joined.fingerprint).startswith(token.fingerprint):
+        bundle.unlink()
+        raise JoinError(f"{where} issued a certificate of another cluster than the token names")
     return admission.seeds
 
 
-def _check_server(token: JoinToken, certificate: bytes, authority: bytes) -> None:
+def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None:
     """Raises JoinError unless *certificate*, which the other side proved to own, was signed by the
-    authority that the token names."""
+    authority that the token names, and belongs to the inviter.
+
+    greeting: the authority's certificate in PEM, followed by the inviter's proofs.
+    """
     try:
-        issuer = x509.load_pem_x509_certificate(authority)
+        issuer = x509.load_pem_x509_certificate(greeting)
         found = hashlib.sha256(issuer.public_bytes(serialization.Encoding.DER)).digest()
         x509.load_der_x509_certificate(certificate).verify_directly_issued_by(issuer)
         trusted = hmac.compare_digest(found[:_FINGERPRINT_BYTES], token.fingerprint)
@@ -339,6 +374,13 @@ def _check_server(token: JoinToken, certificate: bytes, authority: bytes) -> Non
         raise JoinError(
             f"{token.host}:{token.port} is not the machine that printed this token; nothing was "
             "told to it. If that machine's address has changed, edgesdk invite prints a new token"
+        )
+    proof = _proof(hashlib.sha256(token.secret).digest(), certificate)
+    if _promises_proof(token.secret) and proof not in greeting:
+        raise JoinError(
+            "this token was used already or is older than ten minutes, or "
+            f"{token.host}:{token.port} is not the machine that printed this token; the token was "
+            "not sent. edgesdk invite prints another one"
         )
 
 

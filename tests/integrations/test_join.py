@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from edgesdk.cluster.join import VALID_S, Invitations, JoinServer, JoinToken, join_cluster
 from edgesdk.cluster.pki import Credentials
@@ -69,6 +72,37 @@ def test_who_is_not_the_inviting_machine_learns_nothing(server: JoinServer, tmp_
         join_cluster(token, "attic", tmp_path / "box")
     # The secret was not shown, so it is still good.
     join_cluster(server.invite()._replace(secret=token.secret), "attic", tmp_path / "box")
+
+
+def test_another_member_cannot_pose_as_the_inviter(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority(tmp_path / "authority")
+    member = Credentials.load(authority.add("camera").bundle)
+    impostor = JoinServer(authority, member, host=lambda: "127.0.0.1", seeds=lambda: [])
+    admit = Mock()
+    monkeypatch.setattr(impostor, "_admit", admit)
+    token = server.invite()
+    diverted = token._replace(port=impostor.invite().port)
+    inviter = server._credentials.certificate.public_bytes(Encoding.DER)
+    replayed = server._invitations.proofs(inviter, time.monotonic())
+    for proofs in (b"", replayed):
+        monkeypatch.setattr(impostor._invitations, "proofs", Mock(return_value=proofs))
+        with pytest.raises(JoinError, match="not the machine that printed this token"):
+            join_cluster(diverted, "attic", tmp_path / "box")
+    impostor.close()
+    admit.assert_not_called()
+    join_cluster(token, "attic", tmp_path / "box")
+
+
+def test_an_inviter_of_an_earlier_release_sends_no_proof_and_is_joined(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unmarked = bytes(range(10))
+    monkeypatch.setattr(server._invitations, "proofs", lambda *_: b"")
+    monkeypatch.setattr(server._invitations, "redeem", lambda secret, now: secret == unmarked)
+    join_cluster(server.invite()._replace(secret=unmarked), "attic", tmp_path / "box")
+    assert Credentials.load(tmp_path / "box").node_id == "attic"
 
 
 def test_wrong_tokens_are_tried_ten_times_a_minute_at_most(
