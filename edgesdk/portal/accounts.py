@@ -17,9 +17,11 @@ import time
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from edgesdk.errors import PortalError
 from edgesdk.portal.database import Database
+from edgesdk.portal.throttle import SignInThrottle
 
 __all__ = ["GUEST", "ROLES", "Accounts", "User"]
 
@@ -28,8 +30,8 @@ ROLES = ("viewer", "runner", "author", "admin")
 public cameras and uploads scripts; *admin* does the rest."""
 
 _SESSION_S = 14 * 86400
-_TRIES, _TRIES_S = 10, 3600.0
 _LEAST_PASSWORD = 10
+_WRONG = "name or password is wrong"
 
 
 class User(msgspec.Struct, frozen=True):
@@ -58,8 +60,13 @@ class Accounts:
     def __init__(self, database: Database, *, guest: User | None = None) -> None:
         self._database = database
         self._guest = guest
-        self._tries: dict[str, list[float]] = {}
+        self._throttle = SignInThrottle()
         self._lock = threading.Lock()
+
+    @property
+    def database(self) -> Database:
+        """Returns the database that holds the accounts."""
+        return self._database
 
     def invite_first(self) -> str:
         """Returns the secret with which the first admin signs up; empty where there is one."""
@@ -69,12 +76,23 @@ class Accounts:
         found = self._database.read.execute("SELECT id FROM user WHERE name = 'admin'").fetchone()
         return self.invite(found[0]) if found else self.add("admin", "admin")
 
-    def add(self, name: str, role: str) -> str:
-        """Makes an account and returns the secret of its link. Raises PortalError."""
-        _check(name, role)
+    def add(
+        self,
+        name: str,
+        role: str,
+        *,
+        most_cameras: int = 100,
+        most_usd: float | None = None,
+        tag: str = "",
+    ) -> str:
+        """Creates an account and returns the secret of its link. Raises PortalError."""
+        _check_name(name)
+        settings = _checked(role=role, most_cameras=most_cameras, most_usd=most_usd, tag=tag)
         try:
             done = self._database.read.execute(
-                "INSERT INTO user (name, role) VALUES (?, ?)", [name, role]
+                "INSERT INTO user (name, role, most_cameras, most_usd, tag) "
+                "VALUES (:name, :role, :most_cameras, :most_usd, :tag)",
+                {"name": name, **settings},
             )
         except sqlite3.IntegrityError:
             raise PortalError(f"there is an account {name!r} already") from None
@@ -95,45 +113,48 @@ class Accounts:
         return self.invite(found[0])
 
     def accept(self, secret: str, password: str) -> str:
-        """Sets the password of the invited account; returns the secret of a new session."""
+        """Sets the password of the invited account, and ends its sessions, its token and the link.
+
+        Returns the secret of a new session. Raises PortalError.
+        """
         if len(password) < _LEAST_PASSWORD:
             raise PortalError(
                 f"the password is short: expected {_LEAST_PASSWORD} characters or more"
             )
+        hashed = _scrypt(password, os.urandom(16))
         with self._database.write() as rows:
             found = rows.execute(
-                "UPDATE user SET password = ?, invitation = NULL WHERE invitation = ? RETURNING id",
-                [_scrypt(password, os.urandom(16)), _hash(secret)],
+                "UPDATE user SET password = ?, invitation = NULL, token = NULL "
+                "WHERE invitation = ? RETURNING id",
+                [hashed, _hash(secret)],
             ).fetchone()
             if found is None:
                 raise PortalError("this link has been used, or a newer one was made", status=403)
             rows.execute("DELETE FROM session WHERE user = ?", [found[0]])
-        return self._begin(found[0])
+        with self._lock:
+            self._throttle.reset(found[0])
+        return self._begin(found[0], hashed)
 
     def sign_in(self, name: str, password: str, client: str) -> str:
-        """Returns the secret of a new session. *client*: the address that asks. Raises PortalError,
-        also for the eleventh wrong password within an hour."""
-        now = time.time()
-        with self._lock:
-            # The client first: one that has had its tries counts for no name any more.
-            for key in (f"client {client}", f"name {name.lower()[:64]}"):
-                recent = [at for at in self._tries.get(key, []) if at > now - _TRIES_S]
-                if len(recent) >= _TRIES:
-                    raise PortalError("too many wrong passwords: try again in an hour", status=429)
-                self._tries[key] = [*recent, now]
-            if len(self._tries) > 10_000:
-                self._tries.clear()
+        """Returns the secret of a new session.
+
+        client: the address that asks; empty where clients cannot be told apart. Raises PortalError,
+        with status 429 after too many wrong passwords (see :class:`SignInThrottle`).
+        """
         found = self._database.read.execute(
             "SELECT id, password FROM user WHERE name = ?", [name]
         ).fetchone()
+        with self._lock:
+            account = found["id"] if found else name.lower()[:64]
+            if not self._throttle.admit(account, client[:64], time.monotonic()):
+                raise PortalError("too many wrong passwords: try again in an hour", status=429)
         known = found["password"] if found and found["password"] else _NOBODY
         # As slow for a name that nobody has.
         if not hmac.compare_digest(_scrypt(password, known[:16]), known) or known is _NOBODY:
-            raise PortalError("name or password is wrong", status=403)
+            raise PortalError(_WRONG, status=403)
         with self._lock:
-            self._tries.pop(f"name {name.lower()[:64]}", None)
-            self._tries.pop(f"client {client}", None)
-        return self._begin(found["id"])
+            self._throttle.succeeded(found["id"], client[:64])
+        return self._begin(found["id"], known)
 
     def of_session(self, secret: str) -> User | None:
         """Returns whose session it is; the guest, if there may be one, without a session."""
@@ -159,29 +180,50 @@ class Accounts:
         self._change(user, "token = ?", _hash(token))
         return token
 
+    def revoke_token(self, user: int) -> None:
+        """Ends the account's token, if it has one. Raises PortalError for an unknown account."""
+        self._change(user, "token = ?", None)
+
+    def tags(self) -> set[str]:
+        """Returns the tags to which accounts are confined."""
+        rows = self._database.read.execute("SELECT tag FROM user WHERE role != 'admin'")
+        return {word for (tag,) in rows for word in tag.split()}
+
     def listed(self) -> list[dict[str, Any]]:
         """Describes all accounts, without secrets."""
         rows = self._database.read.execute("SELECT * FROM user ORDER BY name")
         return [
-            {**msgspec.structs.asdict(_user(row)), "active": bool(row["password"])} for row in rows
+            {
+                **msgspec.structs.asdict(_user(row)),
+                "active": bool(row["password"]),
+                "has_token": bool(row["token"]),
+            }
+            for row in rows
         ]
 
     def change(
-        self, user: int, *, role: str, most_cameras: int, most_usd: float | None, tag: str
+        self,
+        user: int,
+        *,
+        role: str | UnsetType = UNSET,
+        most_cameras: int | UnsetType = UNSET,
+        most_usd: float | UnsetType | None = UNSET,
+        tag: str | UnsetType = UNSET,
     ) -> None:
-        """Changes an account. Raises PortalError, also where no admin would be left."""
-        _check("name", role)
-        if not 0 <= most_cameras <= 1_000_000:
-            raise PortalError(f"most_cameras {most_cameras}: expected 0 to 1000000")
-        if most_usd is not None and not 0 <= most_usd < 1e9:
-            raise PortalError(f"most_usd {most_usd:g}: expected dollars, or nothing")
-        if role == "admin" and tag:
-            raise PortalError("an admin sees all cameras: leave the tag out")
+        """Changes the settings that are given and keeps the others.
+
+        The tag of an account that becomes an admin applies again if it loses that role. Raises
+        PortalError, also where no admin would be left.
+        """
+        given = {"role": role, "most_cameras": most_cameras, "most_usd": most_usd, "tag": tag}
         with self._database.write() as rows:
-            done = rows.execute(
-                "UPDATE user SET role = ?, most_cameras = ?, most_usd = ?, tag = ? WHERE id = ?",
-                [role, most_cameras, most_usd, tag.strip(), user],
-            )
+            row = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
+            if row is None:
+                raise PortalError(f"there is no account {user}", status=404)
+            changes = {name: value for name, value in given.items() if value is not UNSET}
+            settings = _checked(**{"role": row["role"], **changes})
+            names = ", ".join(f"{name} = :{name}" for name in settings)
+            done = rows.execute(f"UPDATE user SET {names} WHERE id = :id", {**settings, "id": user})
             _check_left(rows, done.rowcount, user)
 
     def remove(self, user: int) -> None:
@@ -190,14 +232,18 @@ class Accounts:
             done = rows.execute("DELETE FROM user WHERE id = ?", [user])
             _check_left(rows, done.rowcount, user)
 
-    def _begin(self, user: int) -> str:
+    def _begin(self, user: int, password: bytes) -> str:
+        """Starts a session, unless the hash *password* was replaced while it was being checked."""
         secret = secrets.token_urlsafe(32)
         now = time.time()
         with self._database.write() as rows:
             rows.execute("DELETE FROM session WHERE expires < ?", [now])
-            rows.execute(
-                "INSERT INTO session VALUES (?, ?, ?)", [_hash(secret), user, now + _SESSION_S]
+            done = rows.execute(
+                "INSERT INTO session SELECT ?, id, ? FROM user WHERE id = ? AND password = ?",
+                [_hash(secret), now + _SESSION_S, user, password],
             )
+        if not done.rowcount:
+            raise PortalError(_WRONG, status=403)
         return secret
 
     def _change(self, user: int, what: str, value: object) -> None:
@@ -206,11 +252,25 @@ class Accounts:
             raise PortalError(f"there is no account {user}", status=404)
 
 
-def _check(name: str, role: str) -> None:
+def _check_name(name: str) -> None:
     if not re.fullmatch(r"[^\s\x00-\x1f]{1,64}", name):
         raise PortalError(f"the name {name[:70]!r}: expected 1 to 64 characters without blanks")
+
+
+def _checked(**settings: Any) -> dict[str, Any]:
+    """Returns an account's *settings*, which include its role, as they are stored."""
+    role, most_usd = settings["role"], settings.get("most_usd")
     if role not in ROLES:
         raise PortalError(f"the role {role[:20]!r}: expected one of {', '.join(ROLES)}")
+    if not 0 <= settings.get("most_cameras", 0) <= 1_000_000:
+        raise PortalError(f"most_cameras {settings['most_cameras']}: expected 0 to 1000000")
+    if most_usd is not None and not 0 <= most_usd < 1e9:
+        raise PortalError(f"most_usd {most_usd:g}: expected dollars, or nothing")
+    if "tag" in settings:
+        settings["tag"] = settings["tag"].strip()
+    if role == "admin" and settings.get("tag"):
+        raise PortalError("an admin sees all cameras: leave the tag out")
+    return settings
 
 
 def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
@@ -222,7 +282,8 @@ def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
 
 
 def _user(row: sqlite3.Row) -> User:
-    return User(*(row[name] for name in User.__struct_fields__))
+    user = User(*(row[name] for name in User.__struct_fields__))
+    return msgspec.structs.replace(user, tag="") if user.may("admin") else user
 
 
 def _hash(secret: str) -> bytes:

@@ -10,21 +10,25 @@ import re
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from starlette.responses import Response, StreamingResponse
 
-from edgesdk.errors import PortalError
+from edgesdk.errors import EdgeError, PortalError
 from edgesdk.portal.accounts import Accounts, User
-from edgesdk.portal.camera_list import COLUMNS, read_camera_list
-from edgesdk.portal.cameras import Cameras, without_addresses
+from edgesdk.portal.camera_errors import camera_error, without_addresses
+from edgesdk.portal.camera_list import COLUMNS, CameraList, read_camera_list
+from edgesdk.portal.cameras import Cameras
 from edgesdk.portal.fetch import fetch
 from edgesdk.portal.job_view import job_document, names_of
 from edgesdk.portal.jobs import Jobs, NewJob
 from edgesdk.portal.onvif import onvif_list
+from edgesdk.portal.ownership import Owned, Ownership
 from edgesdk.portal.programs import Programs
 from edgesdk.portal.results import (
+    Names,
     picture_bytes,
     pictures_of,
     pictures_zip,
@@ -51,6 +55,11 @@ class Portal:
     programs: Programs
     jobs: Jobs
     demo: bool = False
+
+    @property
+    def ownership(self) -> Ownership:
+        """Returns the rule for writes."""
+        return Ownership(self.accounts.database, self.cameras, self.programs)
 
 
 @dataclass(frozen=True)
@@ -86,13 +95,43 @@ class Call:
 
 @dataclass(frozen=True)
 class Route:
-    """Says that users who may what *role* may get *answer* at *path*."""
+    """Gives *answer* at *path* to users with at least *role*.
+
+    changes: names what a request other than GET would change; its ownership is checked before
+    *answer* is called. A route that names nothing is for admins only, whatever its role.
+    """
 
     method: str
     path: str
     role: str
     answer: Callable[[Call], Any]
     most_bytes: int = 1 << 20
+    changes: Callable[[Call], Owned | None] = lambda call: None
+
+
+def _named_list(call: Call) -> Owned:
+    source = " ".join(call.query.get("source", "").split())[:100]
+    if not source:
+        raise PortalError("say what the list is called: source=NAME")
+    return Owned("list", source)
+
+
+def _named_script(call: Call) -> Owned:
+    return Owned("script", call.query.get("name", ""))
+
+
+def _named_job(call: Call) -> Owned:
+    return Owned("job", call.job()["id"])
+
+
+def _new_job(call: Call) -> Owned:
+    if not call.cameras.has(call.read(NewJob).cameras):
+        raise PortalError("there are no such cameras", status=404)
+    return Owned("job", None)
+
+
+def _own_account(call: Call) -> Owned:
+    return Owned("account", call.user.id)
 
 
 def _portal(call: Call) -> Any:
@@ -122,7 +161,13 @@ def _snapshot(call: Call) -> Response:
     camera = call.path["id"]
     if not call.cameras.has([camera]):
         raise PortalError(f"there is no camera {camera}", status=404)
-    return Response(call.portal.snapshots.picture(camera), media_type="image/jpeg")
+    try:
+        return Response(call.portal.snapshots.picture(camera), media_type="image/jpeg")
+    except EdgeError as error:
+        if isinstance(error, PortalError) and error.status == 404:
+            raise
+        words = camera_error(str(error), admin=call.user.may("admin"))
+        raise PortalError(words, status=502) from None
 
 
 class _Edited(msgspec.Struct, forbid_unknown_fields=True):
@@ -153,11 +198,8 @@ def _import(call: Call) -> Any:
     """Reads a list, or asks the ONVIF cameras of the network. Stores it where the query has
     ``store=1``, else only says what it would do."""
     query, admin = call.query, call.user.may("admin")
-    source = " ".join(query.get("source", "").split())[:100]
-    if not source:
-        raise PortalError("say what the list is called: source=NAME")
-    if not admin and call.portal.cameras.is_trusted(source):
-        raise PortalError(f"the list {source!r} is an admin's: choose another name", status=403)
+    target = _named_list(call)
+    source = str(target.key)
     data = call.body
     if query.get("url"):
         data = fetch(query["url"], trusted=admin, most_bytes=LIST_BYTES)
@@ -170,6 +212,8 @@ def _import(call: Call) -> Any:
         data = onvif_list(login.user, login.password)
     columns = {name: query[f"column.{name}"] for name in COLUMNS if query.get(f"column.{name}")}
     listed = read_camera_list(data, columns=columns, local=admin)
+    if call.user.tag:
+        _confine(listed, call.user.tag, call.portal.accounts.tags())
     found = {
         "source": source,
         "cameras": len(listed.cameras),
@@ -183,11 +227,24 @@ def _import(call: Call) -> Any:
         return {**found, "would": call.cameras.compare(source, listed), "preview": rows}
     if not listed.cameras:
         raise PortalError(f"no row of the list can be used: {listed.mistakes[0]}")
-    return {**found, "stored": call.cameras.store(source, listed, trusted=admin)}
+    with call.portal.ownership.writing(call.user, target):
+        return {**found, "stored": call.cameras.store(source, listed, trusted=admin)}
+
+
+def _confine(listed: CameraList, tag: str, confining: set[str]) -> None:
+    """Gives each camera its author's *tag*, and none that would show it to other confined
+    accounts."""
+    for camera in listed.cameras:
+        if f" {tag} " not in f" {camera.tags} ":
+            camera.tags = f"{camera.tags} {tag}"
+        kept = (one for one in camera.tags.split() if one not in confining or one in tag.split())
+        camera.tags = " ".join(kept)
 
 
 def _add_program(call: Call) -> Any:
-    call.portal.programs.add_script(call.query.get("name", ""), call.body)
+    target = _named_script(call)
+    with call.portal.ownership.writing(call.user, target):
+        call.portal.programs.add_script(str(target.key), call.body)
     return {}
 
 
@@ -196,30 +253,24 @@ def _estimate(call: Call) -> Any:
 
 
 def _jobs(call: Call) -> Any:
-    return {"jobs": call.portal.jobs.listed(call.cameras)}
+    return {"jobs": call.portal.jobs.listed(call.cameras, admin=call.user.may("admin"))}
 
 
 def _add_job(call: Call) -> Any:
-    wanted = call.read(NewJob)
-    if not call.cameras.has(wanted.cameras):
-        raise PortalError("there are no such cameras", status=404)
-    return {"id": call.portal.jobs.add(wanted, call.user)}
+    return {"id": call.portal.jobs.add(call.read(NewJob), call.user)}
 
 
 def _job(call: Call) -> Any:
     row = call.job()
     process = call.portal.jobs.process(row["id"])
-    document = job_document(call.cameras, row, process)
+    document = job_document(call.cameras, row, process, admin=call.user.may("admin"))
     if call.user.may("admin"):
         document["log"] = without_addresses(process.last_words())
     return document
 
 
 def _stop_job(call: Call) -> Any:
-    row = call.job()
-    if row["user"] != call.user.id and not call.user.may("admin"):
-        raise PortalError(f"this job is {row['owner'] or 'somebody'}'s", status=403)
-    call.portal.jobs.stop(row["id"])
+    call.portal.jobs.stop(call.path["id"])
     return {}
 
 
@@ -227,12 +278,17 @@ def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Cal
     def answer(call: Call) -> Response:
         row = call.job()
         job = row["id"]
-        pieces = make(call.portal.jobs.process(job).results, names_of(call.cameras, row))
+        reasons = call.cameras.reasons(json.loads(row["cameras"]), admin=call.user.may("admin"))
+        pieces = make(call.portal.jobs.process(job).results, names_of(call.cameras, row), reasons)
         file = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', row['program'])}-{job}-{name}"
         disposition = {"content-disposition": f'attachment; filename="{file}"'}
         return StreamingResponse(pieces, media_type=kind, headers=disposition)
 
     return answer
+
+
+def _archive(file: Path, names: Names, reasons: object) -> Iterator[bytes]:
+    return pictures_zip(file, names)
 
 
 def _newest_picture(call: Call) -> Response:
@@ -248,10 +304,10 @@ def _newest_picture(call: Call) -> Response:
 
 class _Account(msgspec.Struct, forbid_unknown_fields=True):
     name: str = ""
-    role: str = "viewer"
-    most_cameras: int = 100
-    most_usd: float | None = None
-    tag: str = ""
+    role: str | msgspec.UnsetType = msgspec.UNSET
+    most_cameras: int | msgspec.UnsetType = msgspec.UNSET
+    most_usd: float | msgspec.UnsetType | None = msgspec.UNSET
+    tag: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def _users(call: Call) -> Any:
@@ -259,19 +315,14 @@ def _users(call: Call) -> Any:
 
 
 def _add_user(call: Call) -> Any:
-    wanted = call.read(_Account)
-    return {"invitation": call.portal.accounts.add(wanted.name, wanted.role)}
+    given = {"role": "viewer", **msgspec.to_builtins(call.read(_Account))}
+    return {"invitation": call.portal.accounts.add(**given)}
 
 
 def _change_user(call: Call) -> Any:
-    wanted = call.read(_Account)
-    call.portal.accounts.change(
-        call.path["id"],
-        role=wanted.role,
-        most_cameras=wanted.most_cameras,
-        most_usd=wanted.most_usd,
-        tag=wanted.tag,
-    )
+    given = msgspec.to_builtins(call.read(_Account))
+    del given["name"]  # clients may send the whole account back; it cannot be renamed
+    call.portal.accounts.change(call.path["id"], **given)
     return {}
 
 
@@ -284,10 +335,40 @@ def _invite_user(call: Call) -> Any:
     return {"invitation": call.portal.accounts.invite(call.path["id"])}
 
 
-def _new_token(call: Call) -> Any:
+def _revoke_token(call: Call) -> Any:
+    call.portal.accounts.revoke_token(call.path["id"])
+    return {}
+
+
+def _account_id(call: Call) -> int:
     if call.user.id is None:
         raise PortalError("a guest has no token: sign in", status=403)
-    return {"token": call.portal.accounts.new_token(call.user.id)}
+    return call.user.id
+
+
+def _new_token(call: Call) -> Any:
+    return {"token": call.portal.accounts.new_token(_account_id(call))}
+
+
+def _revoke_own_token(call: Call) -> Any:
+    call.portal.accounts.revoke_token(_account_id(call))
+    return {}
+
+
+class _Assignment(msgspec.Struct, forbid_unknown_fields=True):
+    kind: Literal["list", "script"]
+    name: str
+    owner: Annotated[int, msgspec.Meta(ge=0, le=1 << 53)] | None
+
+
+def _owners(call: Call) -> Any:
+    return {"owners": call.portal.ownership.listed()}
+
+
+def _assign_owner(call: Call) -> Any:
+    wanted = call.read(_Assignment)
+    call.portal.ownership.assign(Owned(wanted.kind, wanted.name), wanted.owner)
+    return {}
 
 
 ROUTES: Iterable[Route] = (
@@ -297,24 +378,28 @@ ROUTES: Iterable[Route] = (
     Route("GET", "/api/cameras", "viewer", _cameras),
     Route("GET", "/api/cameras/{id:int}/snapshot.jpg", "viewer", _snapshot),
     Route("POST", "/api/cameras/{id:int}", "admin", _edit_camera),
-    Route("POST", "/api/imports", "author", _import, LIST_BYTES),
-    Route("POST", "/api/programs", "author", _add_program),
-    Route("POST", "/api/estimates", "runner", _estimate),
+    Route("POST", "/api/imports", "author", _import, LIST_BYTES, changes=_named_list),
+    Route("POST", "/api/programs", "author", _add_program, changes=_named_script),
+    Route("POST", "/api/estimates", "runner", _estimate, changes=_new_job),
     Route("GET", "/api/jobs", "viewer", _jobs),
-    Route("POST", "/api/jobs", "runner", _add_job),
+    Route("POST", "/api/jobs", "runner", _add_job, changes=_new_job),
     Route("GET", "/api/jobs/{id:int}", "viewer", _job),
-    Route("POST", "/api/jobs/{id:int}/stop", "runner", _stop_job),
+    Route("POST", "/api/jobs/{id:int}/stop", "runner", _stop_job, changes=_named_job),
     Route("GET", "/api/jobs/{id:int}/results.csv", "viewer",
           _download(results_csv, "text/csv; charset=utf-8", "results.csv")),
     Route("GET", "/api/jobs/{id:int}/results.jsonl", "viewer",
           _download(results_jsonl, "application/x-ndjson", "results.jsonl")),
     Route("GET", "/api/jobs/{id:int}/pictures.zip", "viewer",
-          _download(pictures_zip, "application/zip", "pictures.zip")),
+          _download(_archive, "application/zip", "pictures.zip")),
     Route("GET", "/api/jobs/{id:int}/newest/{camera:int}/{name}.jpg", "viewer", _newest_picture),
     Route("GET", "/api/users", "admin", _users),
     Route("POST", "/api/users", "admin", _add_user),
     Route("POST", "/api/users/{id:int}", "admin", _change_user),
     Route("DELETE", "/api/users/{id:int}", "admin", _remove_user),
     Route("POST", "/api/users/{id:int}/invitation", "admin", _invite_user),
-    Route("POST", "/api/token", "viewer", _new_token),
+    Route("DELETE", "/api/users/{id:int}/token", "admin", _revoke_token),
+    Route("GET", "/api/owners", "admin", _owners),
+    Route("POST", "/api/owners", "admin", _assign_owner),
+    Route("POST", "/api/token", "viewer", _new_token, changes=_own_account),
+    Route("DELETE", "/api/token", "viewer", _revoke_own_token, changes=_own_account),
 )  # fmt: skip

@@ -22,10 +22,11 @@ from starlette.types import ASGIApp
 from edgesdk.errors import EdgeError, PortalError
 from edgesdk.portal.accounts import User
 from edgesdk.portal.api import ROUTES, Call, Portal, Route
-from edgesdk.portal.cameras import without_addresses
+from edgesdk.portal.camera_errors import without_addresses
 from edgesdk.records import encode
 from edgesdk.redaction import redact
 from edgesdk.web.guard import HostGuard
+from edgesdk.web.tokens import bearer_token
 
 __all__ = ["make_portal_app"]
 
@@ -79,9 +80,11 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
 
     async def sign_in(request: Request) -> Response:
         given = await _read(request, _SignIn)
-        client = request.client.host if request.client else ""
+        # Every connection comes from loopback; only the proxy can tell clients apart.
+        client = ""
         if request.url.hostname in behind:
-            client = request.headers.get("x-forwarded-for", client).rpartition(",")[2].strip()
+            forwarded = ",".join(request.headers.getlist("x-forwarded-for"))
+            client = forwarded.rpartition(",")[2].strip()
         return _begun(
             request,
             await run_in_threadpool(portal.accounts.sign_in, given.name, given.password, client),
@@ -148,30 +151,29 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
             raise PortalError(f"this needs the role {route.role}; you are {user.role}", status=403)
         return user
 
-    def answer(request: Request, user: User | None, body: bytes) -> Response:
-        asks = allowed(request) if user is None else user
-        call = Call(portal, asks, request.path_params, dict(request.query_params), body)
+    def answer(request: Request, body: bytes) -> Response:
+        # After the body has arrived: a client can hold it back until its credentials have ended.
+        call = Call(portal, allowed(request), request.path_params, dict(request.query_params), body)
+        if route.method != "GET":
+            portal.ownership.check(call.user, route.changes(call))
         found = route.answer(call)
         return found if isinstance(found, Response) else _json(found)
 
     async def endpoint(request: Request) -> Response:
         if route.method == "GET":
-            return await run_in_threadpool(answer, request, None, b"")
-        if "authorization" not in request.headers:
+            return await run_in_threadpool(answer, request, b"")
+        if bearer_token(request) is None:  # the cookie authenticates, and browsers add it unasked
             _check_origin(request)
         # Nothing large is read for who may not send it.
-        user = await run_in_threadpool(allowed, request)
-        return await run_in_threadpool(
-            answer, request, user, await _body(request, route.most_bytes)
-        )
+        await run_in_threadpool(allowed, request)
+        return await run_in_threadpool(answer, request, await _body(request, route.most_bytes))
 
     return endpoint
 
 
 def _user(portal: Portal, request: Request) -> User | None:
-    scheme, _, token = request.headers.get("authorization", "").partition(" ")
-    if scheme.lower() == "bearer":
-        return portal.accounts.of_token(token.strip())
+    if (token := bearer_token(request)) is not None:
+        return portal.accounts.of_token(token)
     return portal.accounts.of_session(request.cookies.get(_cookie(request), ""))
 
 

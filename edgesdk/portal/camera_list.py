@@ -20,9 +20,16 @@ import msgspec
 
 from edgesdk import toml
 from edgesdk.errors import EdgeError, PortalError
-from edgesdk.redaction import redact_url
+from edgesdk.redaction import redact_url, split_url
 
-__all__ = ["COLUMNS", "CameraList", "ListedCamera", "read_camera_list"]
+__all__ = [
+    "COLUMNS",
+    "CameraList",
+    "ListedCamera",
+    "public_name",
+    "public_origin",
+    "read_camera_list",
+]
 
 # What a column may be called, in small letters without blanks, dots and dashes; the first one that
 # a list has is taken. Those of the CAM2 database are among them.
@@ -52,6 +59,7 @@ _NODE = re.compile(r"^\s*\[cameras\.", re.MULTILINE)
 _UTF_16 = codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 # Empty lines, and Excel's own first line.
 _ABOVE = re.compile(r"\A(?:[ \t]*\r?\n|sep=.\r?\n)+", re.IGNORECASE)
+_PLACE = re.compile(r"(?:\[[^\]]+\]|[\w.-]+)(?::\d+)?")
 _NUMBER = re.compile(r"-?\d+([.,]\d+)?")
 # Nothing in it that has to be looked at twice. Most are so, and a list may have 100,000.
 _PLAIN_ADDRESS = re.compile(r"(?:https?|rtsps?)://[a-z0-9][a-z0-9.-]*(?::\d{1,4})?/[\w./%+~-]*")
@@ -304,7 +312,7 @@ def _camera(
         key=said.get("key") or uri,
         uri=uri,
         snapshot="" if snapshot == uri else snapshot,
-        name=said.get("name") or _host(uri),
+        name=public_name(public_name(said.get("name", ""), uri), snapshot),
         lat=lat,
         lon=lon,
         heading=number_of("heading", -360, 360),
@@ -356,5 +364,27 @@ def _wrong_address(uri: str, *, local: bool) -> str:
     return ""
 
 
-def _host(uri: str) -> str:
-    return redact_url(uri).partition("://")[2].rpartition("@")[2].partition("/")[0] or "camera"
+def public_origin(uri: str) -> str:
+    """Returns what every viewer may see of *uri*: scheme, host and port of a network camera, and
+    only the scheme of a file, device or pipeline."""
+    scheme = uri.partition(":")[0].lower()
+    if scheme not in _NETWORK:
+        return scheme if scheme in _ADMIN_SCHEMES else ""
+    try:
+        place = _PLACE.match(split_url(uri).netloc.rpartition("@")[2])
+    except ValueError:
+        place = None
+    return f"{scheme}://{place[0]}" if place else scheme
+
+
+def public_name(name: str, uri: str) -> str:
+    """Returns *name*, or the host of *uri* if the name is empty or shows more of the address, as in
+    lists that use the address as their id."""
+    if name and not re.search(r"[:/?;=]", name):  # most are so, and a list may have 100,000
+        return name
+    host = public_origin(uri).partition("://")[2]
+    quotes_query = re.search(r"[?;=]", name) and name in redact_url(uri)
+    quotes_path = host and re.search(r"^[/?;]\S", name.partition(host)[2])
+    if name and uri not in name and not quotes_query and not quotes_path:
+        return name
+    return host or "camera"

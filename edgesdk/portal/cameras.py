@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import sqlite3
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from edgesdk.errors import PortalError
-from edgesdk.portal.camera_list import CameraList, ListedCamera
+from edgesdk.portal.camera_errors import Reasons, camera_error, without_addresses
+from edgesdk.portal.camera_list import CameraList, ListedCamera, public_name, public_origin
 from edgesdk.portal.database import Database
 from edgesdk.redaction import redact_url
 
@@ -30,13 +31,6 @@ _AGAIN = (3600.0, 4 * 3600.0, _DAY)  # until a camera that failed is looked at a
 
 
 _WORDS = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH ?)"
-_ADDRESS = re.compile(r"\b[a-z][a-z0-9+]*://[^\s,;]+?(?=:?[\s,;]|:?$)", re.IGNORECASE)
-
-
-def without_addresses(text: str) -> str:
-    """Returns *text* without the addresses in it: nobody can know where in one a stranger's camera
-    has its password."""
-    return _ADDRESS.sub("the camera", text)
 
 
 class Cameras:
@@ -46,13 +40,22 @@ class Cameras:
     def __init__(self, database: Database, tag: str = "") -> None:
         self._database = database
         self._tag = tag
-        self._tagged: dict[str, Cameras] = {}
-        self._points = b""
-        self._made_at = -_STATES_S  # when the points were made; states may be older by this
+        # When the points of each tag were made, and these. Shared with the tagged views, so that a
+        # camera that loses a tag leaves that tag's map at once.
+        self._points: dict[str, tuple[float, bytes]] = {}
 
     def tagged(self, tag: str) -> Cameras:
         """Returns the cameras as somebody sees them who may see those with *tag* only."""
-        return self._tagged.setdefault(tag, Cameras(self._database, tag)) if tag else self
+        if not tag:
+            return self
+        view = Cameras(self._database, tag)
+        view._points = self._points
+        return view
+
+    def hides_some_of(self, source: str) -> bool:
+        """Returns whether a camera of the list *source* is hidden."""
+        rows = self._database.read.execute("SELECT id FROM camera WHERE source = ?", [source])
+        return not self.has(row[0] for row in rows.fetchall())
 
     def has(self, cameras: Iterable[int]) -> bool:
         """Returns whether none of *cameras* is hidden."""
@@ -93,7 +96,7 @@ class Cameras:
                 again,
             )
             rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
-        self._made_at = -_STATES_S
+        self.refresh_points()
         counted = {c.key for c in changed} | {c.key for c in moved}
         return {
             "new": len(fresh),
@@ -120,16 +123,21 @@ class Cameras:
         """Returns all cameras for the map, ordered by id: their number, then longitudes, latitudes
         (float32, NaN where unknown), ids (uint32) and states (uint8, see :data:`STATES`), each as
         one array, little endian."""
-        if time.monotonic() > self._made_at + _STATES_S:
-            self._made_at = time.monotonic()
+        made_at, points = self._points.get(self._tag, (0.0, b""))
+        if not points or time.monotonic() > made_at + _STATES_S:
             where, values = _where({}, self._tag)
             query = f"SELECT lon, lat, id, state FROM camera {where} ORDER BY id"
             table = self._database.numbers(query, values)
             parts = [np.array([len(table)], "<u4")]
             parts += [table[:, 0].astype("<f4"), table[:, 1].astype("<f4")]
             parts += [table[:, 2].astype("<u4"), table[:, 3].astype("u1")]
-            self._points = b"".join(part.tobytes() for part in parts)
-        return self._points
+            points = b"".join(part.tobytes() for part in parts)
+            self._points[self._tag] = time.monotonic(), points
+        return points
+
+    def refresh_points(self) -> None:
+        """Makes the next :meth:`points` of every view read the database."""
+        self._points.clear()
 
     def matches(self, query: Mapping[str, str]) -> bytes:
         """Returns the ids of the cameras that *query* finds, ascending, uint32 little endian."""
@@ -192,12 +200,21 @@ class Cameras:
             if not done.rowcount:
                 raise PortalError(f"there is no camera {camera}", status=404)
             rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
-        self._made_at = -_STATES_S
+        self.refresh_points()
 
     def addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
         """Returns address, address of the snapshot (may be empty) and whether an admin stands for
         it, of each camera that exists. They have passwords: for what opens cameras only."""
         return self._addresses(cameras)
+
+    def reasons(self, cameras: Sequence[int], *, admin: bool) -> Reasons:
+        """Returns the filter for the error messages of a job on *cameras*."""
+
+        def addresses() -> Iterator[str]:
+            for uri, snapshot, _ in self._addresses(cameras).values():
+                yield from (uri, snapshot)
+
+        return Reasons(addresses(), admin=admin)
 
     def _addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
         found: dict[int, tuple[str, str, bool]] = {}
@@ -317,19 +334,17 @@ def _integer(text: str, name: str) -> int:
 
 def _described(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, Any]:
     """Describes a camera for its viewers. Only admins see more of its address than the host."""
-    shown = redact_url(uri).partition("?")[0]  # behind it are logins under any name
-    if not admin:
-        scheme, mark, rest = shown.partition("://")
-        host = re.split(r"[/?#]", rest.rpartition("@")[2] if mark else "")[0]
-        shown = f"{scheme}://{host}" if mark else scheme.partition(":")[0]
-    names = ("id", "name", "lat", "lon", "heading", "place", "country", "width", "height", "fps")
+    # A query can hold credentials under any name.
+    shown = redact_url(uri).partition("?")[0] if admin else public_origin(uri)
+    names = ("id", "lat", "lon", "heading", "place", "country", "width", "height", "fps")
     return {
         **{name: row[name] for name in names},
+        "name": public_name(row["name"], uri),  # earlier releases stored it unfiltered
         "tags": row["tags"].split(),
         "licence": row["licence"],
         "source": row["source"],
         "state": STATES[row["state"]],
-        "cause": row["cause"],
+        "cause": camera_error(row["cause"], admin=admin),
         "seen_at": row["seen_at"],
         "address": shown,
     }

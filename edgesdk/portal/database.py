@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -63,13 +63,28 @@ ALTER TABLE user ADD COLUMN most_usd REAL;
 """,
     # What a job on rented machines may cost, and has cost once it has ended.
     "ALTER TABLE job ADD COLUMN rented_usd REAL;",
+    # Who may change a camera list or a script. Earlier versions did not record it: a list that no
+    # admin imported goes to the only author who sees all of its cameras, if there is exactly one.
+    """
+CREATE TABLE owner (
+    kind TEXT NOT NULL, name TEXT NOT NULL, user INTEGER REFERENCES user ON DELETE SET NULL,
+    PRIMARY KEY (kind, name));
+INSERT INTO owner
+SELECT 'list', list.source, min(user.id)
+FROM (SELECT source FROM camera GROUP BY source HAVING NOT max(trusted)) AS list
+JOIN user ON role = 'author' AND password IS NOT NULL AND (tag = '' OR NOT EXISTS (
+    SELECT 1 FROM camera
+    WHERE source = list.source AND NOT instr(' ' || tags || ' ', ' ' || tag || ' ')))
+GROUP BY list.source HAVING count(*) = 1;
+""",
 )
 
 
 class Database:
     """Opens *file*, and makes it where it is missing. Thread-safe: each thread has a connection.
 
-    Raises PortalError where the file is no database of the portal's, or of a newer edgesdk.
+    Migrates an older format. Raises PortalError if the file is not a portal database, or has a
+    newer format; such a file is left untouched.
     """
 
     def __init__(self, file: Path) -> None:
@@ -77,16 +92,21 @@ class Database:
         self._threads = threading.local()
         self._writing = threading.RLock()
         try:
-            file.touch(mode=0o600)
-            (version,) = self.read.execute("PRAGMA user_version").fetchone()
+            if not file.exists():
+                file.touch(mode=0o600)
+            version = _stored_version(file)
+            if not 0 <= version <= len(_SCHEMA):
+                raise PortalError(
+                    f"{file} has format version {version}, from a newer edgesdk; this one reads up "
+                    f"to version {len(_SCHEMA)}. The file is unchanged: upgrade edgesdk, or choose "
+                    "another folder for the portal"
+                )
             changes = "".join(_SCHEMA[version:])
             if changes:
                 change = f"BEGIN;{changes}PRAGMA user_version = {len(_SCHEMA)};COMMIT;"
                 self.read.executescript(change)
         except (sqlite3.Error, OSError) as error:
             raise PortalError(f"{file}: {error}; choose another folder for the portal") from None
-        if version > len(_SCHEMA):
-            raise PortalError(f"{file} is of a newer edgesdk: install that, or choose another one")
 
     @property
     def read(self) -> sqlite3.Connection:
@@ -112,9 +132,13 @@ class Database:
 
     @contextmanager
     def write(self) -> Iterator[sqlite3.Connection]:
-        """Gives the connection for one transaction, which is undone where the block raises."""
+        """Gives the connection for one transaction, which is undone where the block raises.
+        A nested block is part of the outer transaction."""
         with self._writing:
             connection = self.read
+            if connection.in_transaction:
+                yield connection
+                return
             connection.execute("BEGIN IMMEDIATE")
             try:
                 yield connection
@@ -122,3 +146,13 @@ class Database:
                 connection.execute("ROLLBACK")
                 raise
             connection.execute("COMMIT")
+
+
+def _stored_version(file: Path) -> int:
+    """Returns the format version without writing to *file*: an ordinary connection would set its
+    journal mode, and merge its write-ahead log on closing."""
+    # Without a log, "immutable" also keeps SQLite from creating one.
+    has_log = Path(f"{file.resolve()}-wal").exists()
+    uri = f"{file.absolute().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
+    with closing(sqlite3.connect(uri, uri=True, timeout=30)) as connection:
+        return int(connection.execute("PRAGMA user_version").fetchone()[0])

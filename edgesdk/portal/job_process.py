@@ -28,6 +28,7 @@ from edgesdk.portal.estimate import toml_text
 from edgesdk.portal.programs import Program
 from edgesdk.portal.results import FrameCounter
 from edgesdk.records import ErrorDocument, RunSummary
+from edgesdk.web.tokens import TOKEN_FILE, read_token
 
 __all__ = ["JobProcess", "Usage"]
 
@@ -71,6 +72,7 @@ class JobProcess:
             'state = "state"',
             "[web]",
             'listen = "127.0.0.1:0"',
+            "require_token = true",  # the portal's accounts decide who sees these cameras
             f"[apps.{program.name}]",
             f"app = {toml_text(program.address)}",
             f"fps = {fps!r}",
@@ -163,8 +165,11 @@ class JobProcess:
         counted = self.frame_counter.frames()
         unseen = {name: {"frames": frames} for name, frames in counted.items()}
         if running and (page := self.page()):
+            token = read_token(self.folder / "state" / TOKEN_FILE)
+            headers = {"Authorization": f"Bearer {token}"} if token else {}
             try:
-                answer = httpx.get(f"{page}/cameras", timeout=2, trust_env=False)
+                answer = httpx.get(f"{page}/cameras", headers=headers, timeout=2, trust_env=False)
+                answer.raise_for_status()
                 document = msgspec.json.decode(answer.content)
             except (httpx.HTTPError, msgspec.DecodeError):
                 return unseen

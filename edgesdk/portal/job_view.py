@@ -7,7 +7,8 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from edgesdk.portal.cameras import Cameras, without_addresses
+from edgesdk.portal.camera_errors import camera_error
+from edgesdk.portal.cameras import Cameras
 from edgesdk.portal.job_process import JobProcess
 from edgesdk.portal.jobs import ACTIVE, described
 from edgesdk.portal.results import course, failures, newest, numbers_of, pictures_of
@@ -30,13 +31,16 @@ def names_of(cameras: Cameras, row: sqlite3.Row) -> dict[str, dict[str, Any]]:
     return found
 
 
-def job_document(cameras: Cameras, row: sqlite3.Row, process: JobProcess) -> dict[str, Any]:
+def job_document(
+    cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: bool = False
+) -> dict[str, Any]:
     """Describes the job, how its frames ended, and its cameras, failing ones first.
 
     Of many cameras 300 are shown. *eta* is the share of the desired rate that was reached
-    lately.
+    lately. *admin*: with the details of camera errors.
     """
     names = names_of(cameras, row)
+    reasons = cameras.reasons(json.loads(row["cameras"]), admin=admin)
     active = row["state"] in ACTIVE
     seen = process.seen(running=active)
     found = newest(process.results)
@@ -55,7 +59,8 @@ def job_document(cameras: Cameras, row: sqlite3.Row, process: JobProcess) -> dic
             {
                 **known,
                 "state": now.get("state", "starting" if active else "ended"),
-                "reason": without_addresses(now.get("reason") or wrong.get(name, "")),
+                "reason": camera_error(now.get("reason") or "", admin=admin)
+                or reasons(wrong.get(name, "")),
                 "ok": frames.get("ok", 0),
                 "at": record and record["captured"]["utc_ns"] / 1e9,
                 "numbers": record and numbers_of(record),
@@ -65,6 +70,7 @@ def job_document(cameras: Cameras, row: sqlite3.Row, process: JobProcess) -> dic
     shown.sort(key=lambda camera: (not camera["reason"], camera["id"]))
     return {
         **described(row),
+        "reason": reasons(row["reason"]),
         "frames": counts,
         "eta": _eta(some, row["fps"], len(names)),
         "bytes": process.result_bytes(),

@@ -21,7 +21,8 @@ import msgspec
 from edgesdk.errors import PortalError
 from edgesdk.planner.prices import builtin_prices
 from edgesdk.portal.accounts import User
-from edgesdk.portal.cameras import Cameras, without_addresses
+from edgesdk.portal.camera_errors import without_addresses
+from edgesdk.portal.cameras import Cameras
 from edgesdk.portal.cluster_jobs import ClusterJob, JobCluster
 from edgesdk.portal.database import Database
 from edgesdk.portal.estimate import JobEstimate, Need, assumed, estimate, listed_machines
@@ -214,13 +215,18 @@ class Jobs:
             raise PortalError(f"there is no job {job}", status=404)
         return found
 
-    def listed(self, cameras: Cameras) -> list[dict[str, Any]]:
-        """Describes the newest 200 jobs, but those on others than *cameras*."""
+    def listed(self, cameras: Cameras, *, admin: bool = False) -> list[dict[str, Any]]:
+        """Describes the newest 200 jobs, but those on others than *cameras*. admin: with the
+        details of camera errors."""
         rows = self._database.read.execute(
             "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
             "ORDER BY job.id DESC LIMIT 200"
         )
-        return [described(row) for row in rows if cameras.has(json.loads(row["cameras"]))]
+        return [
+            {**described(row), "reason": cameras.reasons(ids, admin=admin)(row["reason"])}
+            for row in rows.fetchall()
+            if cameras.has(ids := json.loads(row["cameras"]))
+        ]
 
     def process(self, job: int) -> JobProcess:
         """Returns the process of *job*, or what stands for it on other nodes, whether it runs or

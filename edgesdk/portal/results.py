@@ -11,7 +11,7 @@ import re
 import threading
 import zipfile
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -21,6 +21,7 @@ import msgspec
 
 __all__ = [
     "FrameCounter",
+    "Names",
     "course",
     "failures",
     "newest",
@@ -131,11 +132,17 @@ def _figures(record: Mapping[str, Any]) -> dict[str, float]:
     return {k: v for k, v in _numbers(record["outputs"]).items() if isinstance(v, (int, float))}
 
 
-def results_jsonl(file: Path, names: Names) -> Iterator[bytes]:
-    """Yields the records as they are, but for the camera's name, which is people's, and its id."""
+def _filtered(file: Path, reasons: Callable[[str], str]) -> Iterator[dict[str, Any]]:
+    for record in records(file):
+        yield {**record, "reason": reasons(record["reason"])} if record.get("reason") else record
+
+
+def results_jsonl(file: Path, names: Names, reasons: Callable[[str], str] = str) -> Iterator[bytes]:
+    """Yields the records with their camera's display name and id. *reasons* filters the reason of
+    each, which may name the camera's address."""
     encode = msgspec.json.Encoder().encode_lines
     some = []
-    for record in records(file):
+    for record in _filtered(file, reasons):
         known = names.get(record["camera"], {})
         some.append({**record, "camera": known.get("name"), "camera_id": known.get("id")})
         if len(some) == 200:
@@ -144,9 +151,9 @@ def results_jsonl(file: Path, names: Names) -> Iterator[bytes]:
     yield encode(some)
 
 
-def results_csv(file: Path, names: Names) -> Iterator[bytes]:
+def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -> Iterator[bytes]:
     """Yields a table: a row a record, a column for each number and text in the outputs, up to
-    1,000 of them."""
+    1,000 of them. *reasons*: as for :func:`results_jsonl`."""
     columns: dict[str, None] = {}
     for record in records(file):
         columns.update(dict.fromkeys(_numbers(record["outputs"])))
@@ -157,7 +164,7 @@ def results_csv(file: Path, names: Names) -> Iterator[bytes]:
     table = csv.writer(text)
     known_columns = ("camera_id", "camera", "latitude", "longitude", "time", "state", "reason")
     table.writerow([*known_columns, *map(_cell, columns)])
-    for record in records(file):
+    for record in _filtered(file, reasons):
         known = names.get(record["camera"], {})
         values = _numbers(record["outputs"])
         row = [known.get("id"), known.get("name"), known.get("lat"), known.get("lon")]

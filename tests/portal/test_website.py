@@ -146,10 +146,11 @@ def test_the_eleventh_wrong_password_is_not_looked_at(portal: RunningPortal) -> 
     wrong = {"name": "viewer", "password": "wrong"}
     answers = [nobody.post("/api/login", json=wrong).status_code for _ in range(11)]
     assert answers == [403] * 10 + [429]
+    forged = {"x-forwarded-for": "198.51.100.7"}
+    assert nobody.post("/api/login", json=wrong, headers=forged).status_code == 429
     portal.client("runner")
-    for _ in range(10):
-        assert nobody.post("/api/login", json={**wrong, "name": "runner"}).status_code == 429
-    assert portal.parts.accounts.sign_in("runner", "p" * 10, "another client")
+    assert nobody.post("/api/login", json={"name": "runner", "password": "p" * 10}).is_success
+    assert portal.parts.accounts.sign_in("viewer", "p" * 10, "another client")
 
 
 def test_a_link_is_used_once_and_the_last_admin_stays(portal: RunningPortal) -> None:

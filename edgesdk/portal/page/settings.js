@@ -74,11 +74,20 @@ async function showAccounts() {
     const most = make("input", { type: "number", min: "0", value: String(user.most_cameras), "aria-label": `Cameras that ${user.name} may use at once` });
     const usd = make("input", { type: "number", min: "0", step: "any", placeholder: "any", value: String(user.most_usd ?? ""), "aria-label": `Dollars that jobs of ${user.name} may cost in 30 days` });
     const tag = make("input", { placeholder: "all", value: user.tag, "aria-label": `Tag of the cameras that ${user.name} sees` });
-    const save = trying(async () => {
-      await post(`users/${user.id}`, { role: role.value, most_cameras: Number(most.value), most_usd: usd.value ? Number(usd.value) : null, tag: tag.value });
+    // Only the changed field is sent, so that a stale page overwrites nothing else.
+    const saving = (field, change) => field.addEventListener("change", trying(async () => {
+      await post(`users/${user.id}`, change());
       tell(`${user.name} is changed`);
-    });
-    for (const field of [role, most, usd, tag]) field.addEventListener("change", save);
+      if (field === role) await showAccounts();
+    }));
+    saving(role, () => ({ role: role.value }));
+    saving(most, () => ({ most_cameras: Number(most.value) }));
+    saving(usd, () => ({ most_usd: usd.value ? Number(usd.value) : null }));
+    saving(tag, () => ({ tag: tag.value }));
+    const revoke = user.has_token ? make("button", { type: "button", text: "Revoke token", on: { click: trying(async () => {
+      await ask(`users/${user.id}/token`, { method: "DELETE" });
+      await showAccounts();
+    }) } }) : null;
     const link = make("button", { type: "button", text: "New link", on: { click: trying(async () => linkFor(user.name, (await post(`users/${user.id}/invitation`)).invitation)) } });
     const remove = make("button", { type: "button", text: "Remove", on: { click: trying(async () => {
       if (!confirm(`Remove ${user.name}? The jobs stay.`)) return;
@@ -86,9 +95,25 @@ async function showAccounts() {
       await showAccounts();
     }) } });
     const name = `${user.name}${user.active ? "" : " (invited)"}`;
-    return make("tr", {}, make("td", { text: name }), make("td", {}, role), make("td", {}, most), make("td", {}, usd), make("td", {}, tag), make("td", {}, make("span", { className: "row" }, link, remove)));
+    return make("tr", {}, make("td", { text: name }), make("td", {}, role), make("td", {}, most), make("td", {}, usd), make("td", {}, tag), make("td", {}, make("span", { className: "row" }, link, revoke, remove)));
   });
   byId("accounts").querySelector("tbody").replaceChildren(...rows);
+  await showOwners(users);
+}
+
+async function showOwners(users) {
+  const { owners } = await ask("owners");
+  const rows = owners.map(({ kind, name, owner }) => {
+    const choices = users.filter((user) => user.role === "author" || user.id === owner);
+    const field = make("select", { "aria-label": `Owner of the ${kind} ${name}` }, make("option", { value: "", text: "admins only" }), ...choices.map((user) => make("option", { value: String(user.id), text: user.name, selected: user.id === owner })));
+    field.addEventListener("change", trying(async () => {
+      await post("owners", { kind, name, owner: field.value ? Number(field.value) : null }).finally(() => showOwners(users));
+      tell(`The owner of ${name} is changed`);
+    }));
+    return make("tr", {}, make("td", { text: kind }), make("td", { text: name }), make("td", {}, field));
+  });
+  byId("owners").hidden = !rows.length;
+  byId("owners").querySelector("tbody").replaceChildren(...rows);
 }
 
 byId("add").addEventListener("submit", trying(async () => {
@@ -105,6 +130,11 @@ byId("token").addEventListener("click", trying(async () => {
   byId("secret").hidden = false;
   byId("secret").textContent = `Shown once; earlier ones are void: ${token}`;
 }));
+byId("revoke").addEventListener("click", trying(async () => {
+  await ask("token", { method: "DELETE" });
+  byId("secret").hidden = true;
+  tell("This account has no API token now");
+}));
 byId("out").addEventListener("click", trying(async () => {
   await post("logout");
   location.assign("/login");
@@ -113,7 +143,7 @@ byId("out").addEventListener("click", trying(async () => {
 trying(async () => {
   const portal = await begin();
   byId("own").querySelector("h2").textContent = `${portal.user.name}, ${portal.user.role}`;
-  for (const button of ["token", "out"]) byId(button).hidden = portal.user.id === null;
+  for (const button of ["token", "revoke", "out"]) byId(button).hidden = portal.user.id === null;
   byId("import").hidden = byId("scripts").hidden = !portal.may("author");
   byId("accounts").hidden = !portal.may("admin");
   if (portal.may("admin")) await showAccounts();

@@ -1,0 +1,90 @@
+"""Turns error messages into texts that do not reveal a camera's address. Pure.
+
+An address can carry its password anywhere, and a server can echo it in a status line or a redirect.
+No pattern finds all of that, so everybody but admins gets a fixed phrase for the kind of error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+
+from edgesdk.capture import parse_source
+from edgesdk.errors import EdgeError
+
+__all__ = ["Reasons", "camera_error", "without_addresses"]
+
+_URL = r"\b[a-z][a-z0-9+]*://"
+# An address may contain blanks, commas and semicolons; in a message it ends at ": ".
+_ADDRESS = re.compile(rf"{_URL}.*?(?=: |:?$)", re.IGNORECASE | re.MULTILINE)
+# "the camera" is what stored messages have in place of an address, or of its first part.
+_MENTION = re.compile(
+    rf"{_URL}|\b(?:file|gst|v4l2|ring|synthetic):\S|\bthe camera(?:[;,]\S|[^:]*: )", re.IGNORECASE
+)
+_STATUS = re.compile(r"the (?:server|camera) says: ([1-5]\d\d)\b|\(([45]\d\d)\)(?=$|[,;])")
+_STATUSES = {
+    "401": "the camera's credentials are missing or wrong (401)",
+    "403": "the camera denies access (403)",
+    "404": "there is no such stream (404)",
+    "453": "the camera has no room for another viewer (453)",
+    "503": "the camera is busy (503)",
+}
+_PHRASES = {
+    "private network": "it leads into a private network, which only an admin's cameras may",
+    "connection was refused": "the connection was refused: nothing listens there",
+    "host name is not known": "its host name is not known",
+    "certificate is not trusted": "its certificate is not trusted",
+    "unreachable|No route to host": "its network is unreachable",
+    "silent for|timed out|no RTSP answer|no picture within|no frame for": "the camera timed out",
+    "gets no pictures": "its node receives no frames from it",
+    "redirects": "the camera redirects to an address that cannot be opened",
+    "ended the|hangs up|connection broke|reset by peer": "the camera closed the connection",
+    "over the limit": "its frames are too large",
+    "No such file": "its file or device does not exist",
+    "JPEG|decoded|damaged|has no video|no frame": "the camera sends no video that can be decoded",
+}
+_UNKNOWN = "an error occurred; only admins see its details"
+
+
+def without_addresses(text: str) -> str:
+    """Returns *text* without the URLs in it. For admins; others get :func:`camera_error`."""
+    return _ADDRESS.sub("the camera", text)
+
+
+def camera_error(text: str, *, admin: bool) -> str:
+    """Returns what an account may read of *text*, an error from opening or reading a camera."""
+    if admin or not text:
+        return without_addresses(text)
+    if found := _STATUS.search(text):
+        status = found[1] or found[2]
+        return _STATUSES.get(status, f"the camera answers with status {status}")
+    return next((phrase for sign, phrase in _PHRASES.items() if re.search(sign, text)), _UNKNOWN)
+
+
+class Reasons:
+    """Filters the reasons of a job and its frames, which come from a camera or from the program.
+
+    addresses: of the job's cameras; read only if a reason needs them. A reason that mentions no
+    address passes unchanged, since authors debug their scripts by it.
+    """
+
+    def __init__(self, addresses: Iterable[str], *, admin: bool) -> None:
+        self._addresses = addresses
+        self._admin = admin
+        self._paths: list[str] | None = None
+
+    def __call__(self, text: str) -> str:
+        if text and (_MENTION.search(text) or any(path in text for path in self._local_paths())):
+            return camera_error(text, admin=self._admin)
+        return text
+
+    def _local_paths(self) -> list[str]:
+        """Returns the files, devices and pipelines, which errors name without a scheme."""
+        if self._paths is None:
+            self._paths = []
+            for address in self._addresses:
+                if address.lower().startswith(("file:", "v4l2:", "gst:")):
+                    with suppress(EdgeError):
+                        self._paths.append(parse_source(address).location)
+        return self._paths

@@ -1,0 +1,70 @@
+"""Limits password guessing without letting one client lock out everybody. Pure."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+
+__all__ = ["SignInThrottle"]
+
+WINDOW_S = 3600.0
+PER_ACCOUNT_AND_CLIENT = 10
+PER_ACCOUNT = 50
+PER_CLIENT = 100
+_MOST_STRANGERS = 10_000
+
+Attempts = list[tuple[float, str]]
+
+
+class SignInThrottle:
+    """Counts failed sign-ins of the last hour. Time is an argument. Not thread-safe.
+
+    An attempt counts as failed until :meth:`succeeded`, so parallel guesses are limited too.
+    """
+
+    def __init__(self) -> None:
+        self._accounts: dict[int, Attempts] = {}
+        # Anybody can invent names and addresses: these are bounded, and apart from the accounts'
+        # counters so that a flood does not evict those.
+        self._strangers: OrderedDict[Hashable, Attempts] = OrderedDict()
+
+    def admit(self, account: int | str, client: str, now: float) -> bool:
+        """Returns whether a password may be checked now, and counts the attempt if so.
+
+        account: its id, or the name if there is no such account; both are limited alike, so the
+        answer does not tell which names exist. client: its address; empty where all clients share
+        one, as on loopback, which then has no limit of its own.
+        """
+        if isinstance(account, int):
+            on_account = self._accounts.setdefault(account, [])
+        else:
+            on_account = self._stranger(("name", account))
+        by_client = self._stranger(("client", client)) if client else []
+        for attempts in (on_account, by_client):
+            attempts[:] = [one for one in attempts if one[0] > now - WINDOW_S]
+        if (
+            sum(who == client for _, who in on_account) >= PER_ACCOUNT_AND_CLIENT
+            or len(on_account) >= PER_ACCOUNT
+            or len(by_client) >= PER_CLIENT
+        ):
+            return False
+        on_account.append((now, client))
+        by_client.append((now, client))
+        return True
+
+    def succeeded(self, account: int, client: str) -> None:
+        """Forgets *client*'s failures on *account*; its guesses at other accounts still count."""
+        attempts = self._accounts.get(account, [])
+        attempts[:] = [one for one in attempts if one[1] != client]
+        del self._strangers.get(("client", client), [])[-1:]
+
+    def reset(self, account: int) -> None:
+        """Forgets all failures on *account*, whose password is new."""
+        self._accounts.pop(account, None)
+
+    def _stranger(self, key: Hashable) -> Attempts:
+        attempts = self._strangers.setdefault(key, [])
+        self._strangers.move_to_end(key)
+        if len(self._strangers) > _MOST_STRANGERS:
+            self._strangers.popitem(last=False)
+        return attempts
