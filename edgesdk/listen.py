@@ -1,6 +1,6 @@
 """Says where a node may listen: on loopback, but for what the cluster's certificates guard.
 
-Pages, previews and metrics know nobody, so they stay on loopback. The port of ``[cluster]`` speaks
+The web UI and metrics have no TLS, so they stay on loopback. The port of ``[cluster]`` speaks
 to members only, hence may be anywhere.
 """
 

@@ -51,7 +51,7 @@ _LENGTH = struct.Struct("!H")
 _HANDSHAKE_S = 5.0
 _AT_ONCE = 8
 _NO_WAY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
-# With 64 bits of entropy a guess in a year of trying is out of the question; this keeps the log and
+# With 68 bits of entropy a guess in a year of trying is out of the question; this keeps the log and
 # the processor free.
 _TRIES, _TRIES_S = 10, 60.0
 
@@ -141,10 +141,10 @@ def _promises_proof(secret: bytes) -> bool:
     """Returns whether *secret* comes from an inviter that proves itself.
 
     Earlier releases send no proof, and the token has no room for a version. So the secret itself
-    carries the mark, where nobody on the network can remove it; one in 65,536 old tokens has it by
+    carries the mark, where nobody on the network can remove it; one in 4,096 old tokens has it by
     chance. Searching for a secret offline still takes 2**80 hashes.
     """
-    return hashlib.sha256(b"edgesdk join mark" + secret).digest()[:2] == bytes(2)
+    return hashlib.sha256(b"edgesdk join mark" + secret).hexdigest().startswith("000")
 
 
 def _proof(digest: bytes, certificate: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Serves a node's metrics, health and live pictures to browsers on the same machine."""
+"""Serves a node's metrics, health and web UI on loopback."""
 
 from __future__ import annotations
 
