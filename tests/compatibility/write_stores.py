@@ -1,0 +1,302 @@
+"""Has the installed edgesdk write one small store of each kind, and packs them.
+
+Run it with the Python of an installation of the release, with its ``test`` extra::
+
+    VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
+
+``expected.json`` in the archive has what that release itself read back. The keys and passwords in
+it are made for the archive and protect nothing.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+import av
+import httpx
+import msgspec
+import numpy as np
+
+from edgesdk.cli.serve import write_config
+from edgesdk.cluster.pki_authority import Authority
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
+from edgesdk.models.score_head import ScoreHead
+from edgesdk.portal.server import run_portal
+from edgesdk.provision.budget import Account
+from edgesdk.runtime import agent, ladders, score_heads
+from edgesdk.runtime.ledger import Journal
+from edgesdk.sinks import SinkSet
+from edgesdk.sinks.jobs import JobResults
+from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+
+# Last, so that edgesdk is the installed one.
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+from tests.conftest import CELLS_CARD, SIDE, cells_model
+from tests.waiting import PATIENCE, wait_for
+
+EDGESDK = str(Path(sys.executable).with_name("edgesdk"))
+PASSWORD = "password of the archive"
+APPLICATIONS = """import edgesdk as edge
+
+@edge.app(deadline="30s")
+def cells(camera: edge.Camera):
+    tracks = camera.detect("cells", score=0.5).track()
+    return {"tracks": tracks, "count": tracks.count()}
+
+@edge.operator(version=1)
+def brightness(frame) -> edge.Measurement:
+    return edge.Measurement("brightness", {"bright": int((frame > 128).sum())})
+
+@edge.app(deadline="30s")
+def pixels(camera: edge.Camera):
+    return camera.apply(brightness)
+"""
+NODE = """schema = 1
+[node]
+name = "cam1"
+state = "agent"
+[history]
+path = "history"
+free = "0%"
+[cameras.door]
+uri = "file:door.mp4?loop=1"
+keep = "7d"
+[apps.cells]
+app = "applications.py:cells"
+"""
+SQL = (
+    "SELECT camera, incarnation, sequence, state, epoch_ms(time) AS ms, "
+    "len(tracks.items) AS tracks, count.total AS total FROM cells ORDER BY 1, 2, 3"
+)
+
+
+def edgesdk(*words: str) -> str:
+    return subprocess.run([EDGESDK, *words], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def lines(text: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in text.splitlines(True) if line.endswith("\n")]
+
+
+def moment(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def write_video(path: str) -> None:
+    with av.open(path, "w") as out:
+        video = out.add_stream("libx264", 10, {"g": "5", "bf": "0"}, width=96, height=64)
+        for step in range(20):
+            image = np.full((64, 96, 3), 30, np.uint8)
+            image[: 24 + step, : 30 + 3 * step] = 230
+            out.mux(video.encode(av.VideoFrame.from_ndarray(image, "bgr24")))
+        out.mux(video.encode())
+
+
+def history() -> dict[str, Any]:
+    """Video, stored model outputs, results as JSON lines and as Parquet, and an annotation."""
+    from edgesdk.capture.recorder import hour_folder
+    from edgesdk.history.verdicts import Verdict, keep_verdict
+
+    Path("cells.onnx").write_bytes(cells_model())
+    Path("cells.toml").write_text(CELLS_CARD.format(name="cells", side=SIDE))
+    Path("applications.py").write_text(APPLICATIONS)
+    Path("node.toml").write_text(NODE)
+    write_video("door.mp4")
+    edgesdk("models", "add", "cells.toml")
+    began = time.time()
+    # Results in the folder of an hour that is over, which the agent packs.
+    over = hour_folder(Path("history/yard"), round((began - 3 * 3600) * 1e9))
+    over.mkdir(parents=True)
+    yard = ("--camera", "yard=file:door.mp4?pace=fast", "--out", f"{over}/cells.jsonl")
+    edgesdk("run", "applications.py:cells", "--config", "name.toml", *yard)
+    live = Path("live.jsonl")
+    with subprocess.Popen([EDGESDK, "agent", "--config", "node.toml", "--out", live]) as process:
+        try:
+            wait_for(lambda: live.exists() and len(lines(live.read_text())) >= 15)
+            wait_for(lambda: not (over / "cells.jsonl").exists())
+        finally:
+            process.send_signal(signal.SIGTERM)
+    first = lines(live.read_text())[0]
+    verdict = Verdict(
+        camera="door", utc_ns=first["captured"]["utc_ns"], incarnation=first["incarnation"],
+        sequence=first["sequence"], verdict="missing", label="cat", box=(0.1, 0.2, 0.3, 0.4),
+    )  # fmt: skip
+    keep_verdict(Path("history"), verdict)
+    span = ["--from", moment(began - 60), "--to", moment(time.time() + 60)]
+    found = {"sql": SQL, "span": span, "verdict": verdict}
+    found["rows"] = lines(edgesdk("query", SQL, "--history", "history", "--json"))
+    for app in ("cells", "pixels"):
+        where = ("--history", "history", "--camera", "door", "--config", "name.toml")
+        edgesdk("run", f"applications.py:{app}", *span, *where, "--out", f"{app}.jsonl")
+        found[app] = [
+            {key: record[key] for key in ("incarnation", "sequence", "state", "outputs")}
+            | {"utc_ns": record["captured"]["utc_ns"]}
+            for record in lines(Path(f"{app}.jsonl").read_text())
+        ]
+    return found
+
+
+def outboxes() -> dict[str, Any]:
+    """Records that wait for a webhook, an MQTT broker, and a job's operator."""
+    records = lines(Path("live.jsonl").read_text())[:5]
+    with socket.socket() as closed:  # bound but not listening: it refuses connections
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        targets = {
+            "webhook": {"url": f"http://{address}/hook"},
+            "mqtt": {"url": f"mqtt://{address}", "topic": "site/{camera}"},
+        }
+        sinks = SinkSet(Path("state"))
+        files = {}
+        for kind, params in targets.items():
+            sink = sinks.open(kind, params)
+            (file,) = {f.name for f in Path("state/outbox").glob("*.sqlite")} - {*files.values()}
+            files[kind] = file
+            for record in records:
+                sink.put(record)
+            wait_for(lambda sink=sink: not sink.stats().undurable)
+        sinks.close()
+    job = DiskOutbox(Path("state/jobs/cells.sqlite"), OutboxLimits())
+    for number, record in enumerate(records):
+        job.put(str(number), "", msgspec.json.encode(record))
+    job.close(PATIENCE)
+    jobs = JobResults(Path("state/jobs"), OutboxLimits())
+    assert len(jobs.read("cells", 0).records) == len(records)
+    jobs.close(PATIENCE)
+    return {"records": records, "targets": targets, "files": files}
+
+
+def node_state() -> dict[str, Any]:
+    """The ledger with open entries, a ladder, score heads, an assignment and an account."""
+    state = Path("state")
+    journal = Journal(state / "ledger", "node")
+    journal.add([("cells", "door"), ("cells", "yard")])
+    journal.note_incarnation("door", 4)
+    slots = [journal.opened(n % 2, FrameInfo(n, 4, 10 + n, 20 + n, 96, 64)) for n in range(3)]
+    journal.closed(slots[0])
+    journal.close()
+    heads = [
+        ScoreHead(seen_ns=n, bright=n == 2, mean=(0.5,), spread=(2.0,), weights={"cat": (n, -1)})
+        for n in (1, 2, 3)
+    ]
+    adapted = score_heads.AdaptedModel(name="cells", accepted=tuple(heads[:2]), trial=heads[2])
+    score_heads.write_heads(state, "door", "card", adapted)
+    rungs = (
+        MeasuredRung(model="cells", accuracy=1, work_ms=30),
+        MeasuredRung(model="cells", frames=0.5, accuracy=0.8, work_ms=15),
+    )
+    scene = SceneSummary(labels={"cat": 1}, size=-2, sizes=0.3, slope=0.1, light=0.6)
+    ladder = Ladder(rungs=rungs, pictures=90, things=40, scene=scene, interval_ns=100_000_000)
+    ladders.write_ladders(state, "door", {"operator": ladder})
+    assignment = {
+        "revision": 7,
+        "cameras": {"gate": {"uri": "synthetic:"}},
+        "apps": {"motion": {"app": "edgesdk.programs:motion_estimation"}},
+    }
+    agent.remember(state, assignment)
+    account = Account(Path("manager/account.json"), 10)
+    account.rented("machine", 0.25, time.monotonic())
+    account.returned("machine", time.monotonic() + 60)
+    return {
+        "ladder": ladders.read_ladders(state)["door", "operator"],
+        "heads": score_heads.read_heads(state, "door"),
+        "assignment": assignment,
+    }
+
+
+def pool() -> dict[str, Any]:
+    """The folder of ``edgesdk serve``, with a removed member and a setting of its owner."""
+    folder = Path("state/pool")
+    authority = Authority.create(folder / "authority", "site")
+    authority.add("cam1", out=folder / "node.bundle")
+    authority.add("cam2")
+    authority.add("stolen")
+    authority.remove("stolen")
+    tables = {
+        "cluster": {"bundle": "node.bundle", "listen": "0.0.0.0:7440"},
+        "serve": {"frigate": ["tcp://127.0.0.1:5555"], "authority": "authority"},
+    }
+    write_config(folder, **tables)
+    with (folder / "node.toml").open("a") as file:
+        file.write('[cluster]\nlisten = "0.0.0.0:7450"\n')
+    write_config(folder, **tables)
+    return {"now": datetime.now(timezone.utc), "registry": authority.registry, "tables": tables}
+
+
+def portal() -> dict[str, Any]:
+    """Cameras, accounts with a password and a token, and a finished job with results."""
+    with run_portal(Path("portal").resolve(), "127.0.0.1:0") as (parts, url):
+        client = httpx.Client(base_url=url, timeout=PATIENCE, trust_env=False)
+
+        def call(method: str, path: str, **more: Any) -> httpx.Response:
+            answer = client.request(method, f"/api/{path}", **more)
+            assert answer.is_success, answer.text
+            return answer
+
+        invitation = parts.accounts.add("root", "admin")
+        call("POST", "invitation", json={"invitation": invitation, "password": PASSWORD})
+        token = call("POST", "token", json={}).json()["token"]
+        scene = "file:../../../door.mp4?loop=1"  # from the folder of a job
+        listed = (
+            f"id,name,url,lat,lon,tags\n1,Süd 門,{scene},48.1,11.5,a b\n2,Yard,{scene},-3,7,b\n"
+        )
+        call("POST", "imports?source=town&store=1", content=listed.encode())
+        call("POST", "users", json={"name": "guard", "role": "runner"})
+        guard = next(u["id"] for u in call("GET", "users").json()["users"] if u["name"] == "guard")
+        call("POST", f"users/{guard}", json={"role": "runner", "tag": "a", "most_cameras": 3})
+        job = {"program": "motion_estimation", "cameras": [1], "fps": 2, "seconds": 3}
+        number = call("POST", "jobs", json=job).json()["id"]
+        wait_for(lambda: call("GET", f"jobs/{number}").json()["ended"], every=0.5)
+        assert not call("GET", f"jobs/{number}").json()["reason"]
+        cameras = call("GET", "cameras").json()["cameras"]
+        stable = ("id", "name", "lat", "lon", "tags")
+        return {
+            "now": time.time(),
+            "password": PASSWORD,
+            "token": token,
+            "cameras": [{key: camera[key] for key in stable} for camera in cameras],
+            "users": call("GET", "users").json(),
+            "jobs": call("GET", "jobs").json(),
+            "results": lines(call("GET", f"jobs/{number}/results.jsonl").text),
+        }
+
+
+def pack(archive: Path, forbidden: list[str]) -> None:
+    def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        if member.name.endswith(("lock", "log.txt")):
+            return None
+        data = Path(member.name).read_bytes() if member.isfile() else b""
+        assert not [text for text in forbidden if text.encode() in data], member.name
+        member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+        return member
+
+    stores = ("history", "state", "manager", "portal")
+    with tarfile.open(archive, "w:gz") as out:
+        for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
+            out.add(name, filter=anonymous)
+
+
+def main(archive: Path) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        os.environ.update(XDG_STATE_HOME=f"{folder}/home", XDG_CACHE_HOME=f"{folder}/cache")
+        Path("name.toml").write_text('schema = 1\n[node]\nname = "cam1"\n')
+        expected = {part.__name__: part() for part in (history, outboxes, node_state, pool, portal)}
+        Path("expected.json").write_bytes(msgspec.json.encode(expected))
+        pack(archive, [folder, sys.prefix, f"{Path.home()}/", f'"{socket.gethostname()}'])
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).absolute())
