@@ -202,7 +202,7 @@ def test_a_grey_picture_and_a_part_of_one_will_do() -> None:
 def test_a_picture_of_any_shape_is_taken_and_none_grows(shape: tuple[int, ...]) -> None:
     gate, image = Gate(**OPTIONS), np.zeros(shape, np.uint8)
     assert [gate.step(FrameView(image), frame(k / 10)) for k in range(3)] == [True, False, False]
-    assert max(gate._recent[0][1].shape) <= 80
+    assert max(gate._recent[0][1].shape) <= (80 if max(shape) <= 1024 else 400)
 
 
 def test_the_gate_is_deterministic() -> None:

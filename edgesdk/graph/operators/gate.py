@@ -11,7 +11,12 @@ from numpy.typing import NDArray
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points, inside
 
-_SIDE = 80  # the longer one of the picture that is compared
+_SIDE = 80  # pixels, the longer side of the copy that is compared
+# Frames longer than _LARGE are compared in cells of _CELL pixels instead, as a 768x576 frame is.
+# An 80 px person would otherwise be a single pixel of a 4K frame's copy.
+_LARGE, _CELL, _MAX_SIDE = 1024, 9.6, 400
+DEFAULT_THRESHOLD = 0.004
+_REFERENCE_PIXELS = 80 * 60
 _SQUARE = np.ones((2, 2), np.uint8)  # pixels that must move together
 _RECENT_NS = 500_000_000
 # Learning is costly, so it leaves frames out: unevenly, or a lamp that flickers in step with it
@@ -24,12 +29,12 @@ _COMMON = 0.1  # of the time that a pixel has a look, which makes it background
 class Gate:
     """Passes frames in which something moves that is large enough.
 
-    The picture is made grey and 80 pixels long, and freed of light that changes: each row's median
-    is subtracted (lamps that flicker darken rows) and the contrast follows what it was. A pixel
-    moves if it differs from the picture half a second ago, and has none of the looks that it often
-    has: OpenCV's MOG2 (Zivkovic, 2004) learns several of each, so that leaves, screens and signs
-    are known. So neither who has stopped moves, nor the place that somebody has left. The largest
-    piece of such pixels counts: noise, rain and snow are many small ones.
+    The frame is reduced to a small grey copy and normalised for lighting: each row's median is
+    subtracted (flickering lamps darken rows) and the contrast is held at its running mean. A pixel
+    moves if it differs from the copy of half a second ago and is foreground for OpenCV's MOG2
+    (Zivkovic, 2004), which learns the recurring values of leaves, screens and signs. So neither an
+    object that has stopped nor the place that it left counts as motion. Only the largest connected
+    component counts, because noise, rain and snow make many small ones.
 
     The first frame passes, and so does the first after the source came back, changed its size, or
     its clock went back. Time is capture time: frames that are missing change nothing but their age.
@@ -64,7 +69,9 @@ class Gate:
 
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now = info.capture_mono_ns
-        small = small_grey(view)
+        longest = max(view.pixels().shape[:2])
+        large = longest > _LARGE and self._threshold <= DEFAULT_THRESHOLD
+        small = small_grey(view, min(_MAX_SIDE, round(longest / _CELL)) if large else _SIDE)
         incarnation, before = self._seen
         self._seen = (info.incarnation, now)
         if (
@@ -96,6 +103,8 @@ class Gate:
         self._recent = deque([(now, picture)])
         self._inside = None if self._zone is None else _mask(self._zone, view, picture.shape)
         self._pixels = picture.size if self._inside is None else int(self._inside.sum())
+        if max(picture.shape) > _SIDE:
+            self._pixels = min(self._pixels, _REFERENCE_PIXELS)
         self._moved_ns = now - self._hold_ns  # the first frame is not motion to hold on to
 
     def _moves(self, small: NDArray[np.uint8], now: int) -> bool:
@@ -156,18 +165,19 @@ def _mask(zone: Points, view: FrameView, shape: tuple[int, ...]) -> NDArray[np.u
     return inside(np.stack([x.ravel(), y.ravel()], axis=1), zone).reshape(shape).view(np.uint8)
 
 
-def small_grey(view: FrameView) -> NDArray[np.uint8]:
-    """Makes a grey copy of the view, 80 pixels on its longer side at most."""
+def small_grey(view: FrameView, side: int = _SIDE) -> NDArray[np.uint8]:
+    """Returns a grey copy ``[h, w]`` of the view, at most *side* pixels on its longer side."""
     import cv2
 
     pixels = view.pixels()
     height, width = pixels.shape[:2]
     longest = max(height, width)
-    scale = min(1.0, _SIDE / longest)
+    scale = min(1.0, side / longest)
     size = (max(1, round(width * scale)), max(1, round(height * scale)))
-    if longest >= 8 * _SIDE:
+    samples = 4 if side <= 2 * _SIDE else 2
+    if longest >= 2 * samples * side:
         # Thinning first: averaging over every pixel of a large frame is slow.
-        thinned = (4 * size[0], 4 * size[1])
+        thinned = (samples * size[0], samples * size[1])
         pixels = np.asarray(cv2.resize(pixels, thinned, interpolation=cv2.INTER_NEAREST), np.uint8)
     small = cv2.resize(pixels, size, interpolation=cv2.INTER_AREA)
     if small.ndim == 3:
