@@ -52,6 +52,11 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     codec: str | None = None
     damaged: int = 0
     dropped_full: int = 0
+    decode_errors: int = 0
+    """Deprecated: equal to *damaged*."""
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "decode_errors", self.damaged)
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
@@ -187,7 +192,7 @@ class PreviewFrame:
     pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``, never written by the reader, who drops it
     soon: it may hold a slot of the ring. detections: by ``"application.output"``. measurements:
     ``to_json()`` of the other outputs, by the same names. shapes: the applications' lines and
-    zones.
+    zones. regions: where detectors looked, labelled by kind.
     """
 
     incarnation: int
@@ -197,6 +202,7 @@ class PreviewFrame:
     detections: Mapping[str, Detections] = field(default_factory=dict)
     measurements: Mapping[str, Any] = field(default_factory=dict)
     shapes: Sequence[PreviewShape] = ()
+    regions: Sequence[Detections] = ()
 
 
 class Preview(Protocol):

@@ -96,7 +96,7 @@ class _Compiler:
     resolve: Callable[[str], Card]
     since: Mapping[tuple[str, str], int]
     operators: list[PlannedOperator] = field(default_factory=list)
-    by_id: dict[tuple[str, str, int], int] = field(default_factory=dict)
+    by_id: dict[tuple[str, str, int, bool], int] = field(default_factory=dict)
     cards: dict[str, Card] = field(default_factory=dict)
     applications: dict[str, Application[Any]] = field(default_factory=dict)
     outputs: dict[tuple[str, str], Mapping[str, int]] = field(default_factory=dict)
@@ -219,6 +219,9 @@ class _Adding:
             self._check_classes(node)
         inputs = tuple(self.found[id(n)] for n in node.inputs)
         if card is not None and card.backbone is not None:
+            if "regions" in node.params:
+                text = f"model {card.name!r} runs on a backbone's outputs; leave out regions="
+                raise mistake(node.kind, text, node.place)
             inputs = (self._add_backbone(node, card.backbone, inputs),)
         return self._add(node, card, inputs, self.selection_of(node.selectors))
 
@@ -250,7 +253,12 @@ class _Adding:
         since = max((operators[i].since for i in inputs), default=0)
         if node.role == "stateful":
             since = self.compiler.since.get((self.application, self.camera), 0)
-        key = self.camera, identity, since
+        # Score heads and ladders change detections, but not those of an exact application. So its
+        # detector, and all that follows, is not merged with that of other applications.
+        exact = any(operators[i].exact for i in inputs) or (
+            node.kind == "detect" and self.compiler.applications[self.application].exact
+        )
+        key = self.camera, identity, since, exact
         index = self.compiler.by_id.get(key)
         if index is not None:
             known = operators[index]
@@ -277,6 +285,7 @@ class _Adding:
                 places=(node.place,),
                 custom=custom,
                 since=since,
+                exact=exact,
             )
         )
         return index
@@ -292,7 +301,7 @@ class _Adding:
         card = self.compiler.card_of(source)
         known = list(dict.fromkeys(card.labels.values()))
         for name in wanted:
-            if known and name not in known:
+            if known and name.casefold() not in map(str.casefold, known):
                 listed = ", ".join(known[:20])
                 listed += f" and {len(known) - 20} more" if known[20:] else ""
                 raise mistake(

@@ -18,6 +18,7 @@ from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
 from edgesdk.graph.place import mistake
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedOperator, PlannedRung
+from edgesdk.graph.regions import keeps_state
 from edgesdk.graph.streams import Camera, DetectionStream, Stream
 
 log = logging.getLogger(__name__)
@@ -85,6 +86,7 @@ def with_model(plan: ExecutionPlan, index: int, card: Card) -> PlannedOperator:
         parameters=dict(known.params),
         model=card.digest,
         inputs=[plan.operators[i].id for i in known.inputs],
+        selectors=[plan.operators[i].id for i in known.selectors],
     )
     return replace(known, index=-1, id=identity, model=card)
 
@@ -162,6 +164,8 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
                 some = camera._add("burst", "selector", "selection", params, selectors=selectors)
                 selectors = (some,)
             (found,) = kept.inputs
+            if keeps_state(found.params):
+                found = replace(found, selectors=selectors)
             assert found.model is not None
             for model in ("", *others(found.model, kept.params["classes"])):
                 node = replace(found, model=model) if model else found

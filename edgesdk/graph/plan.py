@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from edgesdk.graph.node import Role
 from edgesdk.graph.place import Place
+from edgesdk.graph.regions import keeps_state
 
 if TYPE_CHECKING:
     from edgesdk.graph.application import Application
@@ -61,7 +62,9 @@ class PlannedOperator:
     inputs: indices of those whose values it takes. selectors: indices of those that must all have
     passed before a selector or stateful operator steps; stateless ones run where a consumer wants
     them. gives: its value's type. params: plain data. origin: the applications' own lines. since:
-    when the state that its value rests on was begun (see :func:`compile_applications`).
+    when the state that its value rests on was begun (see :func:`compile_applications`). exact:
+    it is, or follows, the detector of exact applications; an operator with the same id may serve
+    the others.
     """
 
     index: int
@@ -78,6 +81,7 @@ class PlannedOperator:
     places: tuple[Place, ...]
     custom: Operator[Any, Any] | None = None
     since: int = 0
+    exact: bool = False
 
     @property
     def key(self) -> tuple[str, int]:
@@ -257,10 +261,17 @@ class ExecutionPlan:
         return found
 
     def _find_wanted(self, camera: str, passed: frozenset[int]) -> tuple[int, ...]:
+        consumed = {index for p in self.operators for index in p.inputs}
         waiting = [
             p.index
             for p in self.operators
-            if p.camera == camera and p.role == "stateful" and p.selectors <= passed
+            if p.camera == camera
+            and p.selectors <= passed
+            and (
+                p.role == "stateful"
+                # A ladder's other rungs have no consumer: they only stand in for the first.
+                or (p.role == "inference" and keeps_state(p.params) and p.index in consumed)
+            )
         ]
         for app in self.applications_on(camera):
             waiting.extend(self.outputs_of(app, camera, passed).values())

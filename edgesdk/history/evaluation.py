@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.values import ValueReader
 from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.runtime.stored_values import keys_of
 from edgesdk.values import Detections
 
 
@@ -21,12 +23,14 @@ class EvaluatedFrame(NamedTuple):
     """Holds what operators gave for a frame: values by their index; *held* by which gate, if any.
 
     *usual* is the median score of the best thing of each label in the frames before.
+    *regions* has, by operator index, the regions of detectors that run on regions.
     """
 
     info: FrameInfo
     held: PlannedOperator | None
     values: dict[int, Any]
     usual: dict[str, float]
+    regions: Mapping[int, Detections] = MappingProxyType({})
 
     @property
     def detections(self) -> dict[int, Detections]:
@@ -77,15 +81,20 @@ def _frames(
         gates = _Gates(stored)
         active, _ = graph.look(info, nothing, gates)  # type: ignore[arg-type]
         values: dict[int, Any] = {}
+        regions: dict[int, Detections] = {}
         for stage in active.stages:
             if stage.planned.role == "inference":
                 if stage.crops and stage.boxes not in values:
                     continue
                 count = len(values[stage.boxes]) if stage.crops else 1
                 utc = info.capture_utc_ns
-                found = stored.value(stage.planned.id, frame, utc, count) if count else None
+                found = None
+                for key in keys_of(stage.planned) if count else ():
+                    found = found or stored.value(key, frame, utc, stage.stored_count(count))
                 if found is not None:
                     values[stage.index] = stage.gathered(found.values)
+                    if stage.regions is not None:
+                        regions[stage.index] = found.values[1]
                 elif not count:
                     values[stage.index] = []
             elif not stage.takes_frames and all(i in values for i in stage.inputs):
@@ -93,7 +102,7 @@ def _frames(
         held = None
         if gates.held is not None and not active.stages:
             held = next(s.planned for s in graph.stages.values() if s.planned.id == gates.held)
-        yield EvaluatedFrame(info, held, values, {})
+        yield EvaluatedFrame(info, held, values, {}, regions)
 
 
 class _Gates:

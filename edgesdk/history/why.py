@@ -15,6 +15,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import anchors_in, inside
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.evaluation import EvaluatedFrame
+from edgesdk.runtime.regions import MAX_DOWNSCALE, downscale
 from edgesdk.values import Detections
 
 # Of several boxes the one is meant that has the point so near to its middle, in halves of its width
@@ -89,8 +90,8 @@ class _Walk:
         planned = self._plan.operators[index]
         thing = self._pointed_at(self._values[index])
         if thing is None:
-            return [_Chain((self._hidden(planned) or _unseen(planned),))]
-        seen = Finding(planned.name, planned.location, True, str(thing))
+            return [_Chain((self._hidden(planned) or self._unseen(planned),))]
+        seen = Finding(planned.name, planned.location, True, f"{thing}{self._examined(index)}")
         return self._behind(index, thing, (seen,))
 
     def _behind(self, index: int, thing: _Thing, so_far: tuple[Finding, ...]) -> list[_Chain]:
@@ -115,7 +116,7 @@ class _Walk:
             losses = [Finding(planned.name, planned.location, False, why)]
             if planned.kind in ("filter", "track") and _is_weak(planned, thing):
                 losses.append(self._suspected(so_far[0], thing))
-            foreign = planned.kind == "filter" and _is_foreign(planned, thing)
+            foreign = planned.kind == "filter" and _is_foreign(planned.params, thing)
             found.append(_Chain((*so_far, *losses), foreign))
         return found or [_Chain(so_far)]
 
@@ -130,9 +131,9 @@ class _Walk:
         weight = found.scores * (1 - 0.9 * np.square(away).max(axis=1))
         weight[(away > _NEAR).any(axis=1)] *= 0.01
         weight[(away > 1).any(axis=1)] = 0.0
-        wanted = {self._label} if self._label else self._wanted_classes()
+        wanted = {self._label.casefold()} if self._label else self._wanted_classes()
         if wanted:
-            named = np.array([label in wanted for label in found.labels])
+            named = np.array([label.casefold() in wanted for label in found.labels])
             if self._label or weight[named].any():
                 weight[~named] = 0.0
         best = int(weight.argmax())
@@ -140,7 +141,7 @@ class _Walk:
 
     def _wanted_classes(self) -> set[str]:
         filters = (p.params["classes"] for p in self._plan.operators if p.kind == "filter")
-        return {name for classes in filters for name in classes or ()}
+        return {name.casefold() for classes in filters for name in classes or ()}
 
     def _hidden(self, planned: PlannedOperator) -> Finding | None:
         """Returns the crop or zone before a detector that hides the place, if one does."""
@@ -158,6 +159,41 @@ class _Walk:
             if not seen:
                 return Finding(before.name, before.location, False, "the place is outside of it")
         return None
+
+    def _regions_here(self, index: int) -> list[tuple[int, int, str]]:
+        """Returns width, height and kind of the detector's regions that contain the point,
+        smallest first."""
+        regions = self._frame.regions[index]
+        x, y = self._at[0] * self._info.width, self._at[1] * self._info.height
+        return sorted(
+            (int(x2 - x1), int(y2 - y1), kind)
+            for (x1, y1, x2, y2), kind in zip(regions.boxes.tolist(), regions.labels, strict=True)
+            if x1 <= x <= x2 and y1 <= y <= y2
+        )
+
+    def _examined(self, index: int) -> str:
+        """Names the smallest region that contains the point; empty without regions."""
+        here = self._regions_here(index) if index in self._frame.regions else []
+        return " (in a {}x{} {} region)".format(*here[0]) if here else ""
+
+    def _unseen(self, planned: PlannedOperator) -> Finding:
+        floor = float(planned.params.get("score") or 0.0)
+        why = f"it gives nothing there, down to a score of {floor:g}"
+        mode = planned.params.get("regions")
+        scaled = downscale(planned, self._info.width, self._info.height) > MAX_DOWNSCALE
+        if mode is None:
+            if scaled:
+                why += '; the frame is scaled down too far for small objects: try regions="auto"'
+        elif not (here := self._regions_here(planned.index)):
+            why = 'nothing moved, so no region was examined; regions="auto" keeps still objects'
+        elif here[0][2] == "frame" and scaled:
+            why += (
+                f'; regions="{mode}" placed no crop there, so only the scaled-down whole frame '
+                'covered it; regions="tiles" covers every place in every frame'
+            )
+        else:
+            why += self._examined(planned.index)
+        return Finding(planned.name, planned.location, False, why)
 
     def _suspected(self, detector: Finding, thing: _Thing) -> Finding:
         usual = self._frame.usual.get(thing.label, 0.0)
@@ -187,7 +223,7 @@ def _filtered(params: Any, thing: _Thing, info: FrameInfo) -> str:
             f"is below its threshold of {params['score']:g}: a lower one would keep it, and all "
             "else that is as weak"
         )
-    if params["classes"] is not None and thing.label not in params["classes"]:
+    if _is_foreign(params, thing):
         return f"is none of its classes {', '.join(params['classes'])}"
     one = Detections(
         np.array([thing.box], np.float32),
@@ -209,15 +245,9 @@ def _is_weak(planned: PlannedOperator, thing: _Thing) -> bool:
     return thing.score < float(least)
 
 
-def _unseen(planned: PlannedOperator) -> Finding:
-    floor = float(planned.params.get("score") or 0.0)
-    why = f"it gives nothing there, down to a score of {floor:g}"
-    return Finding(planned.name, planned.location, False, why)
-
-
-def _is_foreign(planned: PlannedOperator, thing: _Thing) -> bool:
-    classes = planned.params["classes"]
-    return classes is not None and thing.label not in classes
+def _is_foreign(params: Any, thing: _Thing) -> bool:
+    classes = params["classes"]
+    return classes is not None and thing.label.casefold() not in map(str.casefold, classes)
 
 
 def _thing(found: Detections, row: int) -> _Thing:

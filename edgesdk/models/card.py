@@ -97,6 +97,14 @@ class ModelCard:
         tables = [self.labels, *self.heads.values()]
         return tuple(dict.fromkeys(name for table in tables for name in table.values()))
 
+    @property
+    def input_size(self) -> tuple[int, int]:
+        """Returns width and height in pixels of the image input of the first variant."""
+        if self.backbone is not None:
+            return self.backbone.input_size
+        inputs = self.inputs_of(self.variants[0])
+        return size_of(next(spec for spec in inputs if spec.constant is None))
+
     def inputs_of(self, variant: Variant) -> tuple[InputTensor, ...]:
         return variant.inputs if variant.inputs is not None else self.document.inputs
 

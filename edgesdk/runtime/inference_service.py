@@ -223,7 +223,7 @@ class ExecutorPool:
                 self.executor.add_model(model),
                 period_ns=0,
                 deadline_ns=NO_DEADLINE_NS if waits else shortest,
-                depth=depth * _CROPS_WAITING if stage.crops else depth,
+                depth=depth * _CROPS_WAITING if stage.crops or stage.regions else depth,
             )
         except AdmissionRefused as error:
             message = f"{stage.planned.location}: {stage.planned.name}: {error}"

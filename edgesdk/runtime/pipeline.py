@@ -10,10 +10,10 @@ from __future__ import annotations
 import itertools
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -21,6 +21,9 @@ from edgesdk.log import ThrottledLogger
 from edgesdk.records import Provenance
 from edgesdk.runtime.ladders import RungChoice
 from edgesdk.runtime.ledger import End
+from edgesdk.runtime.pipeline_services import FrameHistory as FrameHistory
+from edgesdk.runtime.pipeline_services import PipelineServices
+from edgesdk.runtime.pipeline_services import Port as Port
 from edgesdk.runtime.pipeline_stages import (
     CropResults,
     FrameTask,
@@ -33,10 +36,10 @@ from edgesdk.runtime.pipeline_stages import (
     StageGraph,
     StageLatencies,
 )
-from edgesdk.runtime.request import MAX_GROUP, ImageRegion, Outcome, Terms
-from edgesdk.runtime.results import FrameResult, ResultStream, Sequencer
-from edgesdk.runtime.score_heads import ScoreHeads
-from edgesdk.sinks import Sink
+from edgesdk.runtime.regions import warn_if_downscaled
+from edgesdk.runtime.request import MAX_GROUP, ImageRegion, Outcome
+from edgesdk.runtime.results import ResultStream, Sequencer
+from edgesdk.runtime.stored_values import StoredValues
 
 _seldom = ThrottledLogger(logging.getLogger(__name__))
 
@@ -52,83 +55,6 @@ LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
 NO_DEADLINE_NS = 3600 * 1_000_000_000
 # Rise from frame to frame, also where another pipeline takes over the results of one before.
 _keys = itertools.count()
-
-
-class PipelineServices(Protocol):
-    """Does what a pipeline cannot do on the dispatcher's thread; see
-    :class:`~edgesdk.runtime.inference_service.InferenceService`."""
-
-    name: str
-    history: FrameHistory | None
-    heads: ScoreHeads | None
-
-    def call(
-        self,
-        thread: str,
-        function: Callable[[], Any],
-        done: Callable[[Outcome], None],
-        *,
-        lossless: bool,
-    ) -> None: ...
-    def infer(
-        self,
-        port: Port,
-        pictures: Sequence[Any],
-        deadline_ns: int,
-        done: Callable[[Outcome], None],
-        captured_ns: int = 0,
-    ) -> None: ...
-
-    def provenance(self, stage: Stage, camera: str) -> Provenance | None: ...
-    def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance: ...
-    def observed(
-        self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
-    ) -> None: ...
-
-
-class FrameHistory(Protocol):
-    """Remembers what was made of a camera's frames; :mod:`edgesdk.history` implements it.
-
-    Called on the dispatcher: nothing here waits. *operator* is an operator's id. ``sink`` gets all
-    results; None if they are not kept. ``record`` returns the folder in which a camera's stream is
-    kept, empty if it is not; ``incarnation`` the last one of which anything is kept, or 0.
-    ``value`` returns what is known of the *count* pictures that an operator looks at, as ``values``
-    and ``made_by``, None if it has to be computed; ``gate`` whether one let a frame pass, None if
-    it has to look.
-    """
-
-    @property
-    def sink(self) -> Sink | None: ...
-    def record(self, camera: str) -> str: ...
-    def incarnation(self, camera: str) -> int: ...
-    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> Any | None: ...
-    def keep(
-        self,
-        camera: str,
-        operator: str,
-        info: FrameInfo,
-        values: Sequence[Any],
-        made_by: Sequence[Provenance],
-    ) -> None: ...
-    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None: ...
-    def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None: ...
-    def close(self) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Port:
-    """Says where the requests of one stage of one camera enter a scheduler.
-
-    *group*: the most pictures of a request. *terms*: given where other nodes may do them too.
-    *exact*: see :class:`~edgesdk.runtime.request.Request`.
-    """
-
-    stream: int
-    group: int  # pictures a request may have
-    model: Any  # a ModelRef
-    options: tuple[tuple[str, Any], ...] = ()
-    terms: Terms | None = None
-    exact: bool = False
 
 
 class CameraPipeline:
@@ -163,12 +89,16 @@ class CameraPipeline:
             stage.index: Sequencer() for stage in graph.stages.values() if stage.stateful
         }
         self._tasks: dict[int, FrameTask] = {}
+        self._stored = StoredValues(graph, services)
+        self._warned = False  # that frames are scaled down too far
 
     def take_over(self, before: CameraPipeline) -> None:
         """Goes on with the state of each operator that *before* has too."""
         for mine, theirs in self.graph.shared(before.graph):
             mine.step = theirs.step
-        self.keep_pixels = before.keep_pixels
+            if mine.regions is not None and theirs.regions is not None:
+                mine.regions.planner = theirs.regions.planner
+        self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
     def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
         """Takes a frame from the ring."""
@@ -261,6 +191,10 @@ class CameraPipeline:
         for stage in task.stages:
             if stage.index not in task.values and all(map(task.settled, stage.inputs)):
                 self._begin(task, stage, [task.values[i] for i in stage.inputs])
+        for index, twin in task.follows.items():
+            if task.settled(twin.index) and not task.settled(index):
+                task.values[index] = task.values[twin.index]
+                return self._advance(task)
         if task.view is not None and not self.keep_pixels:
             self._release_pixels(task)
         self._close(task)
@@ -294,57 +228,72 @@ class CameraPipeline:
 
     def _infer(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         runs = self.ladders.begin(task, stage)
-        port = self.ports[runs.index]
-        pictures = stage.asks(inputs, task.info)
         task.made.append(stage.index)
-        if not pictures:
-            task.values[stage.index] = []
-            return
-        history = self._history_of(stage)
-        if history is not None:
-            try:
-                known = self._known(task, stage, runs, len(pictures))
-            except EdgeError as error:
-                task.values[stage.index] = self._failure(stage, error)
-                return
-            if known is not None:
-                task.known[stage.index] = known.made_by
-                task.values[stage.index] = stage.gathered(known.values)
-                return
-        heads = None if port.exact else self._services.heads
-        if runs.planned.kind == "detect" and heads is not None and task.view is not None:
-            rescoring = heads.look(self.graph.camera, runs.planned, task.info, task.view)
-            if rescoring is not None:
-                task.rescored[stage.index] = rescoring
-                pictures = [rescoring.lit(one) for one in pictures if isinstance(one, ImageRegion)]
         task.values[stage.index] = Mark.RUNNING
-        groups = [
-            (first, pictures[first : first + port.group])
-            for first in range(0, len(pictures), port.group)
-        ]
-        task.crops[stage.index] = CropResults([None] * len(pictures), len(groups))
+        control = stage.regions
+        if stage.twin is not None and self._equals_twin(task, stage, stage.twin, runs):
+            task.follows[stage.index] = stage.twin
+        elif control is not None and self.lossless and control.in_flight:
+            control.waiting.append(partial(self._resume, task, stage, inputs))
+        else:
+            task.values[stage.index] = self._submit(task, stage, inputs)
+
+    def _equals_twin(self, task: FrameTask, stage: Stage, twin: Stage, runs: Stage) -> bool:
+        """Returns whether the exact *twin* computes the value of *stage* for this frame anyway."""
+        same = twin.planned.exact and runs is stage and twin in task.stages
+        return same and not self._stored.is_adapted(stage)
+
+    def _resume(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        if task.key in self._tasks:
+            self._settle(task, stage, self._submit(task, stage, inputs))
+
+    def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
+        """Submits the groups of an inference. Returns its value if that is known at once, else
+        ``Mark.RUNNING``."""
+        runs = self.ladders.runs(task, stage)
+        port, control = self.ports[runs.index], stage.regions
+        images = stage.asks(inputs, task.info)
+        if not images:
+            return []
+        try:
+            known = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
+        except EdgeError as error:
+            return self._failure(stage, error)
+        if known is not None:
+            task.known[stage.index] = known.made_by
+            return self._value(task, stage, known.values)
+        if control is not None and not control.has_room:
+            return Missing(End("dropped", "queue"))
+        frame = None
+        if runs.planned.kind == "detect" and not stage.on_backbone:
+            view: FrameView = inputs[0]
+            if control is not None:
+                frame = control.begin(view, task.info, exact=port.exact or self.lossless)
+            elif not self._warned:
+                self._warned = warn_if_downscaled(stage.planned, view)
+            view = self._adapt(task, stage, runs, view)
+            boxes = [view.box] if frame is None else [region.box for region in frame.regions]
+            images = [ImageRegion(view.image, view.colour, box) for box in boxes]
+        starts = range(0, len(images), port.group)
+        task.crops[stage.index] = CropResults([None] * len(images), len(starts), frame=frame)
+        if not images:
+            return self._complete(task, stage)
         deadline = self._job_deadline(task, stage, time.monotonic_ns())
-        for first, group in groups:
-            self._ask(task, stage, first, group, deadline)
+        for first in starts:
+            self._ask(task, stage, first, images[first : first + port.group], deadline)
+        return task.values[stage.index]
 
-    def _history_of(self, stage: Stage) -> FrameHistory | None:
-        return None if stage.own or stage.planned.is_private else self._services.history
-
-    def _known(self, task: FrameTask, stage: Stage, runs: Stage, count: int) -> Any | None:
-        """Returns what history has of *stage*. A backbone's values are not there: it need not run
-        where what all heads made of them is."""
-        history, camera = self._services.history, self.graph.camera
-        assert history is not None
-        known = history.value(camera, self._key(stage, runs), task.info, count)
-        for head in self.graph.heads.get(stage.index, ()) if known else ():
-            if history.value(camera, head.planned.id, task.info, count) is None:
-                return None
-        return known
-
-    def _key(self, stage: Stage, runs: Stage) -> str:
-        """Returns under what history has a stage. Of a backbone that only heads want it has what
-        made it, not its many numbers: what the heads made of them is there."""
-        return runs.planned.id + (" for heads" if stage.index in self.graph.heads else "")
+    def _adapt(self, task: FrameTask, stage: Stage, runs: Stage, view: FrameView) -> FrameView:
+        """Attaches the camera's score head to *task*, if there is one. Returns the detector's
+        input."""
+        heads = self._services.heads
+        if heads is None or self.ports[runs.index].exact:
+            return view
+        rescoring = heads.look(self.graph.camera, runs.planned, task.info, view)
+        if rescoring is None:
+            return view
+        task.rescored[stage.index] = rescoring
+        return rescoring.lit(view)
 
     def _ask(
         self, task: FrameTask, stage: Stage, first: int, pictures: Sequence[Any], deadline_ns: int
@@ -355,12 +304,17 @@ class CameraPipeline:
         if stage.index in task.rescored:
             port = replace(port, options=task.rescored[stage.index].options(port.options))
         done = partial(self._inferred, task, stage, first)
+        if stage.regions is not None:
+            stage.regions.in_flight += len(pictures)
+            done = partial(stage.regions.ended, len(pictures), done)
         self._services.infer(port, pictures, deadline_ns, done, task.started_ns)
 
     def _job_deadline(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
         """Returns the earliest deadline after *after_ns* of the applications that want this stage,
         else the last."""
         apps = stage.planned.applications
+        if stage.twin is not None and stage.planned.exact:
+            apps |= stage.twin.planned.applications
         wanting = [w.deadline_ns for w in task.wanted if w.requested.app in apps]
         return min((d for d in wanting if d > after_ns), default=task.deadline_ns)
 
@@ -382,18 +336,31 @@ class CameraPipeline:
         if outcome.values is not None:
             gathered.values[first : first + len(outcome.values)] = outcome.values
         elif task.values[stage.index] is Mark.RUNNING:
+            if stage.regions and gathered.frame and outcome.dropped in ("deadline", "queue"):
+                stage.regions.missed(gathered.frame)
             self._settle(task, stage, self._missing(stage, outcome))
         if gathered.left == 0 and task.values[stage.index] is Mark.RUNNING:
-            if stage.index in task.rescored:
-                gathered.values = [*map(task.rescored[stage.index].scored, gathered.values)]
-            history = self._history_of(stage)
-            if history is not None:
-                made_by = self._stage_made_by(task, stage)
-                camera, operator = self.graph.camera, self._key(stage, runs)
-                only_heads = stage.index in self.graph.heads
-                values = [None] * len(gathered.values) if only_heads else gathered.values
-                history.keep(camera, operator, task.info, values, made_by)
-            self._settle(task, stage, stage.gathered(gathered.values))
+            self._settle(task, stage, self._complete(task, stage))
+
+    def _complete(self, task: FrameTask, stage: Stage) -> Any:
+        """Returns the value of an inference whose groups have all ended, and stores it."""
+        gathered = task.crops[stage.index]
+        values = gathered.values
+        if stage.regions is not None and gathered.frame is not None:
+            in_time = time.monotonic_ns() <= task.deadline_ns
+            values = stage.regions.finish(gathered.frame, values, in_time=in_time)
+        if stage.index in task.rescored:
+            values = [task.rescored[stage.index].scored(values[0]), *values[1:]]
+        runs = self.ladders.runs(task, stage)
+        self._stored.keep(task.info, stage, runs, values, partial(self._stage_made_by, task, stage))
+        return self._value(task, stage, values)
+
+    def _value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
+        """Returns the value of an inference from its *values* as they are stored."""
+        if stage.regions is not None:
+            stage.regions.planner.observe(values[0], task.info)
+            task.regions[stage.index] = values[1]
+        return stage.gathered(values)
 
     def _try_later(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> bool:
         """Asks again where another application has a later deadline than the one given up."""
@@ -493,6 +460,7 @@ class CameraPipeline:
         ]
 
     def _stage_made_by(self, task: FrameTask, stage: Stage) -> list[Provenance]:
+        stage = task.follows.get(stage.index, stage)
         if stage.index in task.known:
             return task.known[stage.index]
         runs = self.ladders.runs(task, stage)

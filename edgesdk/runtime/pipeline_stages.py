@@ -12,13 +12,15 @@ from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step
 from edgesdk.records import Provenance
 from edgesdk.runtime.latency import LatencyHistogram
 from edgesdk.runtime.ledger import End
+from edgesdk.runtime.regions import RegionControl, RegionFrame
 from edgesdk.runtime.request import ImageRegion, OperatorCall, Outcome, Times
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.pipeline import FrameHistory
+    from edgesdk.runtime.pipeline_services import FrameHistory
     from edgesdk.runtime.results import FrameResult, ResultStream
     from edgesdk.runtime.score_heads import Rescoring
     from edgesdk.sinks import Sink
+    from edgesdk.values import Detections
 
 _LOOK_NS = 500_000_000
 # Another node is further away than this, and a place between the calls of others is soon found.
@@ -31,7 +33,8 @@ class Stage:
 
     *index* is its number in the plan, *inputs* are those of the stages whose values it takes,
     *thread* names the one that calls it if it is a user's own. Of an inference on *crops*, *boxes*
-    is the stage that says where they are.
+    is the stage that says where they are. *regions* is set for a detector that runs on regions.
+    *twin* is the stage of the same detector for applications of the other exactness, if any.
     """
 
     def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
@@ -52,6 +55,9 @@ class Stage:
         self.step: Step | None = planned.start() if runs_here else None
         wanted = ((name, planned.params.get(name)) for name in ("score", "iou"))
         self.options = tuple((name, value) for name, value in wanted if value is not None)
+        has_regions = planned.role == "inference" and "regions" in planned.params
+        self.regions = RegionControl(planned) if has_regions else None
+        self.twin: Stage | None = None
 
     def run(self, inputs: Sequence[Any], info: FrameInfo) -> Any:
         assert self.step is not None
@@ -73,6 +79,11 @@ class Stage:
             ImageRegion(view.image, view.colour, _crop(box, pad, width, height))
             for box in inputs[1].boxes.tolist()
         ]
+
+    def stored_count(self, images: int) -> int:
+        """Returns how many values the history holds for a frame with this many *images*; a
+        detector with regions stores its merged detections and its regions."""
+        return images if self.regions is None else 2
 
     def gathered(self, values: list[Any]) -> Any:
         """Returns the stage's value, made of one value for each picture."""
@@ -140,6 +151,10 @@ class StageGraph:
         ]
         self.stages = {p.index: Stage(plan, p) for p in plan.operators if p.camera == camera}
         self.inferences = [s for s in self.stages.values() if s.planned.role == "inference"]
+        detectors = {(s.planned.key, s.planned.exact): s for s in self.inferences}
+        for stage in self.inferences:
+            if stage.planned.kind == "detect":
+                stage.twin = detectors.get((stage.planned.key, not stage.planned.exact))
         own = [s for s in self.stages.values() if s.own and s.takes_frames]
         self.pixel_stages = [*(s for s in self.inferences if s.takes_frames), *own]
         """Those that hold a frame's pixels while they wait and work on another thread."""
@@ -161,12 +176,9 @@ class StageGraph:
     def shared(self, other: StageGraph) -> list[tuple[Stage, Stage]]:
         """Returns the stages that are the same operator here and in *other*, begun at the same
         time."""
-        theirs = {stage.planned.key: stage for stage in other.stages.values()}
-        return [
-            (stage, theirs[stage.planned.key])
-            for stage in self.stages.values()
-            if stage.planned.key in theirs
-        ]
+        theirs = {(s.planned.key, s.planned.exact): s for s in other.stages.values()}
+        mine = ((stage, (stage.planned.key, stage.planned.exact)) for stage in self.stages.values())
+        return [(stage, theirs[key]) for stage, key in mine if key in theirs]
 
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
         """Returns the sinks that *app* declares on this camera, with the outputs that they are
@@ -321,7 +333,8 @@ class FrameTask:
     *key* rises from frame to frame. *stages* are those to run, in topological order; *values* lacks
     those that have not begun. *made*: stages that the provenance names; *known*: what
     made those whose values were known from before; *rungs*: how those were done that may be less
-    exact; *rescored*: by which heads. Owned by the dispatcher.
+    exact; *rescored*: by which heads; *regions*: where detectors looked; *follows*: stages that
+    take the value of their twin. Owned by the dispatcher.
     """
 
     key: int
@@ -339,6 +352,8 @@ class FrameTask:
     known: dict[int, list[Provenance]] = field(default_factory=dict)
     rungs: dict[int, PlannedRung] = field(default_factory=dict)
     rescored: dict[int, Rescoring] = field(default_factory=dict)
+    regions: dict[int, Detections] = field(default_factory=dict)
+    follows: dict[int, Stage] = field(default_factory=dict)
 
     def rungs_of(self, app: str) -> list[PlannedRung]:
         """Returns how the inferences were done that *app* wants, those that have a ladder."""
@@ -346,6 +361,15 @@ class FrameTask:
             self.rungs[stage.index]
             for stage in self.stages
             if stage.index in self.rungs and app in stage.planned.applications
+        ]
+
+    def regions_of(self, app: str) -> list[Detections]:
+        """Returns the regions of each detector of *app* that has regions."""
+        return [
+            self.regions[index]
+            for stage in (self.stages if self.regions else ())
+            if app in stage.planned.applications
+            and (index := self.follows.get(stage.index, stage).index) in self.regions
         ]
 
     def settled(self, index: int) -> bool:
@@ -362,13 +386,15 @@ class FrameTask:
 class CropResults:
     """Gathers the groups of crops of one stage until the last has come.
 
-    *here* counts the groups that this node did; *elsewhere* has the others' outcomes.
+    *here* counts the groups that this node did; *elsewhere* has the others' outcomes. *frame*
+    is set where the crops are a detector's regions.
     """
 
     values: list[Any]
     left: int
     here: int = 0
     elsewhere: list[Outcome] = field(default_factory=list)
+    frame: RegionFrame | None = None
 
 
 def worst(missing: Sequence[Missing]) -> End:

@@ -31,6 +31,7 @@ class _Found:
     capture_utc_ns: int
     detections: Mapping[str, Detections]
     measurements: Mapping[str, Any]
+    regions: Sequence[Detections]
 
 
 class LivePicture:
@@ -94,6 +95,7 @@ class LivePicture:
             {name: value for one in found for name, value in one.detections.items()},
             {name: value for one in found for name, value in one.measurements.items()},
             tuple(shape for each in shapes.values() for shape in each),
+            tuple(regions for one in found for regions in one.regions),
         )
 
     def _take(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
@@ -189,4 +191,5 @@ def _found(info: FrameInfo, result: FrameResult, values: Mapping[str, Any]) -> _
         info.capture_utc_ns,
         {f"{app}.{name}": value for name, value in detections.items()},
         {f"{app}.{name}": outputs[name] for name in values if name not in detections},
+        result.regions,
     )

@@ -174,12 +174,14 @@ class Sequencer(Generic[T]):
 class FrameResult:
     """Holds a record with the values that it was made of (None where it has no outputs).
 
-    *declared* are the records for the sinks that the application's streams declare.
+    *declared* are the records for the sinks that the application's streams declare. *regions*
+    has the regions of each detector that runs on regions, labelled by kind.
     """
 
     record: ResultRecord
     values: Mapping[str, Any] | None
     declared: Sequence[tuple[Sink, ResultRecord]]
+    regions: Sequence[Detections] = ()
 
 
 class ResultStream:
@@ -234,7 +236,7 @@ class ResultStream:
             declared = [(sink, made) for sink in dict.fromkeys(s for s, *_ in requested.sinks)]
         else:
             declared = [(s, _with_output(made, name, values[i])) for s, name, i in requested.sinks]
-        result = FrameResult(made, outputs, declared)
+        result = FrameResult(made, outputs, declared, task.regions_of(app))
         if self.channel.close(task.info, end):
             self.last_rung = made.rung, made.accuracy
             if made.outputs is not None:

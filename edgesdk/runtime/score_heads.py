@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,7 +22,6 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.models.score_head import FLOOR, ScoreHead, brightened, gain_of, glance
 from edgesdk.records import Provenance
-from edgesdk.runtime.request import ImageRegion
 from edgesdk.stores import check_folder, mark_folder
 from edgesdk.values import Detections
 
@@ -106,9 +106,9 @@ class Rescoring(NamedTuple):
         """Returns the decoder's *options*, such that it keeps what the head may raise."""
         return tuple((k, min(v, FLOOR) if k == "score" else v) for k, v in options)
 
-    def lit(self, region: ImageRegion) -> ImageRegion:
-        """Returns *region* as bright as the detector should see it."""
-        return region._replace(image=brightened(region.image, self.gain))
+    def lit(self, view: FrameView) -> FrameView:
+        """Returns *view* as bright as the detector should see it."""
+        return FrameView(brightened(view.image, self.gain), view.colour, view.box)
 
     def scored(self, found: Detections) -> Detections:
         """Returns *found* with the head's scores."""
@@ -126,6 +126,11 @@ class Rescoring(NamedTuple):
         )  # fmt: skip
 
 
+def is_rescored(made_by: Sequence[Provenance]) -> bool:
+    """Returns whether a score head changed the value that has this provenance."""
+    return any("+" in (one.card or "") for one in made_by)
+
+
 class ScoreHeads:
     """Knows the heads of all cameras. Owned by the dispatcher; a file that changes counts within
     two seconds."""
@@ -134,10 +139,8 @@ class ScoreHeads:
         self._state = state
         self._known: dict[str, tuple[int, int, dict[str, AdaptedModel]]] = {}
 
-    def look(
-        self, camera: str, planned: PlannedOperator, info: FrameInfo, view: FrameView
-    ) -> Rescoring | None:
-        """Returns what will score anew what *planned* finds in a frame; None without a head."""
+    def adapted(self, camera: str, planned: PlannedOperator) -> AdaptedModel | None:
+        """Returns the heads of *planned*'s model on *camera*; None if it was never adapted."""
         look_ns, written_ns, models = self._known.get(camera, (0, 0, {}))
         now_ns = time.monotonic_ns()
         if now_ns >= look_ns:
@@ -148,7 +151,13 @@ class ScoreHeads:
             if changed_ns != written_ns:
                 models = read_heads(self._state, camera) if changed_ns else {}
             self._known[camera] = now_ns + _LOOK_NS, changed_ns, models
-        model = models.get(str(planned.card_digest)) if models else None
+        return models.get(str(planned.card_digest)) if models else None
+
+    def look(
+        self, camera: str, planned: PlannedOperator, info: FrameInfo, view: FrameView
+    ) -> Rescoring | None:
+        """Returns what will score anew what *planned* finds in a frame; None without a head."""
+        model = self.adapted(camera, planned)
         head = None if model is None else model.chosen(info.sequence)
         if head is None:
             return None

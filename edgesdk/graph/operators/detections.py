@@ -24,7 +24,7 @@ class Filter:
         min_size: tuple[float, float] | None,
         max_size: tuple[float, float] | None,
     ) -> None:
-        self._classes = None if classes is None else frozenset(classes)
+        self._classes = None if classes is None else frozenset(map(str.casefold, classes))
         self._score = score
         self._zone = zone
         self._anchor = anchor
@@ -35,7 +35,9 @@ class Filter:
         keep = detections.scores >= np.float32(self._score)
         if self._classes is not None:
             keep &= np.fromiter(
-                (label in self._classes for label in detections.labels), np.bool_, len(detections)
+                (label.casefold() in self._classes for label in detections.labels),
+                np.bool_,
+                len(detections),
             )
         if self._zone is not None:
             keep &= anchors_in(self._zone, detections, self._anchor, info)

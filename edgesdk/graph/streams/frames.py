@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.node import GraphNode, box_of
+from edgesdk.graph.regions import MODES, keeps_state
 from edgesdk.graph.streams.base import ClassificationStream, EmbeddingStream, RawStream, Stream
 from edgesdk.graph.streams.detections import DetectionStream, Point
 
@@ -48,13 +50,14 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
     ) -> Frames:
         """Passes frames in which something moves, and holds the rest: the motion gate.
 
-        threshold: the share of the picture that a thing must change, which is twice its size. hold:
-        how long it goes on passing after the last motion. sensitivity: grey levels (of 255) by
-        which a pixel must differ from half a second ago. adapt: how long something stands still
-        until it is background. every: pass a frame at least this often, motion or not. zone: a
-        polygon outside which motion does not count. The first frame passes. Light that changes,
-        noise, rain, snow and screens are no motion, nor is what has stopped, or the place that it
-        left.
+        threshold: the share of the frame that a moving object must change, which is twice its
+        size. At the default or below, frames larger than 1024 pixels need no larger object than a
+        768x576 frame does, so that small people pass. hold: how long frames keep passing after the
+        last motion. sensitivity: grey levels (of 255) by which a pixel must differ from half a
+        second ago. adapt: how long an object stands still until it is background. every: pass a
+        frame at least this often, with or without motion. zone: a polygon outside which motion is
+        ignored. The first frame passes. Lighting changes, noise, rain, snow and screens do not
+        count as motion.
         """
         params = {
             "threshold": check.number("gate", "threshold", threshold, low=0, high=1),
@@ -95,21 +98,32 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
         classes: Sequence[str] | str | None = None,
         score: float = 0.25,
         iou: float | None = None,
+        regions: str | None = None,
     ) -> DetectionStream:
-        """Things found by *model*: a name, ``sha256:...``, or ``"detect, has class person"``.
+        """Detects objects with *model*: a name, ``sha256:...``, or ``"detect, has class person"``.
 
-        classes: names to keep, of those that the model has; None keeps all. score: the least score
-        to keep. iou: overlap above which the decoder keeps the better box only; None is the
-        model card's own. Classes and score are filters behind the inference, which applications
-        with other thresholds share.
+        classes: the classes to keep, in any letter case; None keeps all. score: the lowest score
+        to keep. iou: the overlap threshold of non-maximum suppression; None is the model card's.
+        Classes and score are filters after the inference, so applications with other thresholds
+        share it.
+
+        regions: None or ``"frame"`` scales the whole frame to the model's input, which loses
+        small objects in large frames. ``"tiles"`` covers the frame with overlapping tiles.
+        ``"motion"`` crops around motion. ``"auto"`` crops around motion and recent detections and
+        slowly sweeps the whole frame, so it also finds stationary objects.
         """
         threshold = check.number("detect", "score", score, low=0, high=1)
         wanted = check.names("detect", "classes", classes)
-        params = {
+        params: dict[str, Any] = {
             "score": next(floor for floor in _SCORE_FLOORS if floor <= threshold),
             "iou": None if iou is None else check.number("detect", "iou", iou, low=0, high=1),
         }
+        # Absent by default: the parameters are hashed into ids that key stored values.
+        if regions is not None and check.choice("detect", "regions", regions, MODES) != "frame":
+            params["regions"] = regions
         found = self._infer("detect", "detections", model, params)
+        if keeps_state(params):
+            found = replace(found, selectors=self._selectors)
         kept = {
             "classes": wanted,
             "score": threshold,

@@ -1,0 +1,162 @@
+"""Merges the detections of overlapping regions, so that each object has one box.
+
+Plain non-maximum suppression keeps the parts of an object that a region's edge cuts off, because a
+part overlaps the whole too little. So two boxes are compared only within the area that both of
+their regions show. Equal there, they are one object.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.graph.regions.layout import Box, Region
+from edgesdk.values import Detections
+
+Array = NDArray[Any]
+
+_SAME = 0.5  # intersection over union
+_EDGE = 0.012  # of a region's side: a box this close to the edge is cut by it
+# A box that measures less than this share of the whole frame is imprecise in the whole-frame
+# inference, so any crop that contains it knows better.
+_COARSE = 0.06
+# A box with less than this share of the best score among its matches is no evidence of the extent.
+_CREDIBLE = 0.5
+_MAX_CANDIDATES, _MAX_DETECTIONS = 1000, 500
+
+
+def merge(found: Sequence[Detections], regions: Sequence[Region], area: Box) -> Detections:
+    """Returns the detections of one frame, best first.
+
+    *found* has the detections of each of *regions*, in frame pixels. *area* is the part of the
+    frame that is analysed; its edges cut nothing off.
+    """
+    if len(found) == 1:
+        return found[0]
+    if not any(map(len, found)):
+        return Detections.empty()
+    every = Detections(
+        np.concatenate([one.boxes for one in found]),
+        np.concatenate([one.scores for one in found]),
+        np.concatenate([one.label_ids for one in found]),
+        tuple(label for one in found for label in one.labels),
+    )
+    order = np.argsort(-every.scores, kind="stable")[:_MAX_CANDIDATES]
+    source = np.repeat(np.arange(len(found)), [len(one) for one in found])[order]
+    every = every.select(order)
+    windows = np.array([region.box for region in regions], np.float32)
+    interiors = _interiors(windows, area)
+    # [box, region]: the box lies in the region, clear of its cutting edges.
+    within = _within(every.boxes[:, None], interiors[None])
+    cut = ~within[np.arange(len(every)), source]
+    is_whole = np.array([region.kind == "frame" for region in regions])
+    small = (every.boxes[:, 2:] - every.boxes[:, :2]).max(axis=1) < _COARSE * max(
+        area[2] - area[0], area[3] - area[1]
+    )
+    coarse = is_whole[source] & small
+    # Another crop shows all of the box, so it is either found there or a misleading fragment.
+    superseded = (cut | coarse) & within[:, ~is_whole].any(axis=1)
+    same = _same_object(every, windows[source], source, cut)
+    rows, boxes, scores, partial = [], [], [], []
+    for members in _clusters(same, source):
+        if superseded[members].all():
+            continue
+        credible = members[every.scores[members] >= _CREDIBLE * every.scores[members[0]]]
+        complete = credible[~cut[credible]]
+        precise = complete[~coarse[complete]]
+        best = precise if len(precise) else complete
+        parts = every.boxes[best[:1] if len(best) else credible]
+        rows.append(members[0])
+        boxes.append([*parts[:, :2].min(axis=0), *parts[:, 2:].max(axis=0)])
+        scores.append(every.scores[members[0]])
+        partial.append(not len(best))
+    merged = replace(every.select(rows), boxes=np.array(boxes, np.float32).reshape(-1, 4))
+    kept = np.flatnonzero(~_redundant(merged, np.array(partial, np.bool_)))
+    return merged.select(kept[:_MAX_DETECTIONS])
+
+
+def _interiors(windows: Array, area: Box) -> Array:
+    """Returns *windows* ``[n, 4]`` without a margin at each edge that lies inside *area*."""
+    margin = _EDGE * (windows[:, 2:] - windows[:, :2]).max(axis=1, keepdims=True)
+    low = np.where(windows[:, :2] > area[:2], windows[:, :2] + margin, -np.inf)
+    high = np.where(windows[:, 2:] < area[2:], windows[:, 2:] - margin, np.inf)
+    return np.concatenate([low, high], axis=1)
+
+
+def _within(boxes: Array, outer: Array) -> Array:
+    inside = (boxes[..., :2] >= outer[..., :2]) & (boxes[..., 2:] <= outer[..., 2:])
+    return np.asarray(inside.all(axis=-1))
+
+
+def _clipped(a: Array, b: Array) -> Array:
+    low, high = np.maximum(a[..., :2], b[..., :2]), np.minimum(a[..., 2:], b[..., 2:])
+    return np.concatenate([low, high], axis=-1)
+
+
+def _area(boxes: Array) -> Array:
+    return np.asarray(np.maximum(boxes[..., 2:] - boxes[..., :2], 0).prod(axis=-1))
+
+
+def _iou(a: Array, b: Array) -> Array:
+    shared = _area(_clipped(a, b))
+    return np.asarray(shared / np.maximum(_area(a) + _area(b) - shared, 1e-6))
+
+
+def _touching(found: Detections) -> tuple[Array, Array]:
+    """Returns the rows of all pairs of boxes that intersect, the better box first."""
+    x1, y1, x2, y2 = found.boxes.T
+    touch = (x1[:, None] < x2) & (x1 < x2[:, None]) & (y1[:, None] < y2) & (y1 < y2[:, None])
+    first, second = np.nonzero(np.triu(touch, 1))
+    return first, second
+
+
+def _same_object(
+    found: Detections, windows: Array, source: Array, cut: Array
+) -> list[tuple[int, int]]:
+    """Returns the pairs of rows that show one object in two regions, the most certain first."""
+    i, j = _touching(found)
+    related = (found.label_ids[i] == found.label_ids[j]) & (source[i] != source[j])
+    i, j = i[related], j[related]
+    a, b = found.boxes[i], found.boxes[j]
+    # Only a box that was cut justifies ignoring the part of the other one beyond its region.
+    a = np.where(cut[j, None], _clipped(a, windows[j]), a)
+    b = np.where(cut[i, None], _clipped(b, windows[i]), b)
+    overlap = _iou(a, b)
+    order = np.argsort(-overlap * found.scores[j], kind="stable")
+    order = order[overlap[order] > _SAME]
+    return list(zip(i[order].tolist(), j[order].tolist(), strict=True))
+
+
+def _clusters(pairs: Sequence[tuple[int, int]], source: Array) -> list[Array]:
+    """Joins *pairs* into objects; returns the sorted rows of each, the best object first.
+
+    Two boxes of one region stay apart: the detector itself told them apart.
+    """
+    cluster = [[row] for row in range(len(source))]
+    region = source.tolist()
+    for i, j in pairs:
+        mine, theirs = cluster[i], cluster[j]
+        if {region[row] for row in mine}.isdisjoint(region[row] for row in theirs):
+            mine += theirs
+            for row in theirs:
+                cluster[row] = mine
+    return [np.array(sorted(rows)) for row, rows in enumerate(cluster) if row == min(rows)]
+
+
+def _redundant(found: Detections, partial: Array) -> Array:
+    """Marks duplicates of a better box, and *partial* boxes that lie within a credible one."""
+    i, j = _touching(found)
+    a, b = found.boxes[i], found.boxes[j]
+    shared = _area(_clipped(a, b))
+    alike = found.label_ids[i] == found.label_ids[j]
+    redundant = np.zeros(len(found), np.bool_)
+    redundant[j[alike & (_iou(a, b) > 0.65)]] = True
+    # Of any class: a fragment of a bus is often taken for a train or a truck.
+    redundant[j[partial[j] & (shared > 0.75 * _area(b))]] = True
+    credible = alike & ~redundant[j] & (found.scores[j] >= _CREDIBLE * found.scores[i])
+    redundant[i[partial[i] & credible & (shared > 0.75 * _area(a))]] = True
+    return redundant

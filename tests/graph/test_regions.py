@@ -1,0 +1,178 @@
+"""Regions cover the frame, follow motion and objects, and yield one box per object."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import edgesdk as edge
+from edgesdk.errors import GraphError
+from edgesdk.graph import compile_applications
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.gate import Gate
+from edgesdk.graph.regions import MAX_REGIONS, Layout, RegionPlanner, merge
+from edgesdk.graph.regions.layout import contains
+from edgesdk.values import Detections
+from tests.graph.conftest import resolve
+
+MODEL = (416, 416)
+HD, UHD = (1920, 1080), (3840, 2160)
+
+
+def mock_detect(objects, box):
+    """Finds the visible part of each object that is at least 30 px tall in the model's input."""
+    scale = MODEL[0] / max(box[2] - box[0], box[3] - box[1])
+    parts = [(*np.maximum(one[:2], box[:2]), *np.minimum(one[2:], box[2:])) for one in objects]
+    seen = [p for p in parts if (p[3] - p[1]) * scale >= 30 and p[2] - p[0] >= 8]
+    n = len(seen)
+    boxes = np.array(seen, np.float32).reshape(n, 4)
+    return Detections(boxes, np.full(n, 0.8, np.float32), np.zeros(n, np.int32), ("person",) * n)
+
+
+def info_of(number, size, fps=10):
+    return FrameInfo(number + 1, 1, (number + 1) * 10**9 // fps, 0, *size)
+
+
+def frame_with(objects, size):
+    image = np.full((size[1], size[0]), 90, np.uint8)
+    for x1, y1, x2, y2 in objects:
+        image[y1:y2, x1:x2] = 200
+    return FrameView(image, "GRAY")
+
+
+def run(mode, size, objects_at, frames):
+    """Yields the regions and the merged detections of each frame."""
+    planner = RegionPlanner(mode, MODEL)
+    for number in range(frames):
+        objects, info = objects_at(number), info_of(number, size)
+        regions = planner.plan(frame_with(objects, size), info)
+        found = merge([mock_detect(objects, r.box) for r in regions], regions, (0, 0, *size))
+        planner.observe(found, info)
+        yield regions, found
+
+
+def walker(number):
+    return (500 + 6 * number, 400, 530 + 6 * number, 480)
+
+
+@given(
+    st.integers(1, 9000), st.integers(1, 9000), st.integers(1, MAX_REGIONS),
+    st.sampled_from([(300, 300), (640, 384), (64, 128)]),
+)  # fmt: skip
+def test_tiles_are_bounded_and_cover_the_area(width, height, limit, model):
+    area = (7, 3, 7 + width, 3 + height)
+    *tiles, whole = Layout(area, model).tiles(limit)
+    assert whole.box == area
+    assert len(tiles) < limit
+    assert all(contains(area, tile.box) for tile in tiles)
+    for axis in (0, 1) if tiles else ():
+        spans = sorted({(tile.box[axis], tile.box[axis + 2]) for tile in tiles})
+        assert (spans[0][0], spans[-1][1]) == (area[axis], area[axis + 2])
+        assert all(a[1] > b[0] for a, b in zip(spans, spans[1:], strict=False))  # noqa: RUF007
+
+
+@given(
+    st.sampled_from([HD, UHD]), st.floats(0, 1), st.floats(0, 1), st.integers(30, 1500),
+    st.integers(120, 1000),
+)  # fmt: skip
+def test_an_object_of_any_size_and_place_is_one_box(size, x, y, width, height):
+    left, top = int(x * (size[0] - width)), int(y * (size[1] - height))
+    box, area = (left, top, left + width, top + height), (0, 0, *size)
+    regions = Layout(area, MODEL).tiles()
+    found = merge([mock_detect([box], region.box) for region in regions], regions, area)
+    assert len(found) == 1
+    assert found.boxes[0].tolist() == pytest.approx(box, abs=50)
+
+
+def test_neighbours_on_a_tile_edge_stay_apart():
+    people = [(590 + 25 * n, 600, 620 + 25 * n, 680) for n in range(4)]
+    ((_, found),) = run("tiles", HD, lambda _: people, 1)
+    assert sorted(map(tuple, found.boxes.tolist())) == people
+
+
+@pytest.mark.parametrize("size", [HD, UHD])
+@pytest.mark.parametrize("mode", ["motion", "auto"])
+def test_a_small_moving_object_is_found_with_few_regions(mode, size):
+    frames = list(run(mode, size, lambda n: [walker(n)], 20))
+    assert [found.boxes.tolist() for _, found in frames] == [[list(walker(n))] for n in range(20)]
+    assert max(len(regions) for regions, _ in frames[1:]) <= 3
+
+
+def test_auto_keeps_an_object_that_stops_and_motion_examines_nothing():
+    def parks(number):
+        return [walker(min(number, 5))]
+
+    size = (1280, 720)
+    assert all(len(found) == 1 for _, found in run("auto", size, parks, 200))
+    regions, found = list(run("motion", size, parks, 200))[-1]
+    assert (regions, len(found)) == ([], 0)
+
+
+def test_the_sweep_finds_an_object_that_never_moved():
+    planner, still = RegionPlanner("auto", MODEL), (1700, 900, 1730, 980)
+    view, seen = frame_with([still], HD), []
+    planner.plan(view, info_of(0, HD, 2))  # this frame's result is lost
+    for number in range(1, 30):
+        regions = planner.plan(view, info_of(number, HD, 2))
+        found = merge([mock_detect([still], r.box) for r in regions], regions, (0, 0, *HD))
+        planner.observe(found, info_of(number, HD, 2))
+        seen.append(len(found))
+    assert seen[0] == 0
+    assert seen[20:] == [1] * 9
+
+
+@pytest.mark.parametrize("weather", ["rain", "panning"])
+def test_change_everywhere_falls_back_to_tiles(weather):
+    chance = np.random.default_rng(0)
+    scene = np.kron(chance.integers(0, 255, (27, 60), np.uint8), np.ones((40, 40), np.uint8))
+    planner = RegionPlanner("auto", MODEL)
+    for number in range(4):
+        image = scene[:, 30 * number * (weather == "panning") :][:, :1920].copy()
+        for x, y in chance.integers(0, HD, (600 * (weather == "rain"), 2)):
+            image[y : y + 50, x : x + 5] = 255
+        regions = planner.plan(FrameView(image, "GRAY"), info_of(number, HD))
+        assert regions == Layout((0, 0, *HD), MODEL).tiles()
+
+
+def test_auto_is_one_inference_on_a_small_frame():
+    for regions, _ in run("auto", (768, 576), lambda n: [walker(n)], 5):
+        assert regions == [((0, 0, 768, 576), "frame")]
+
+
+def test_regions_stay_within_a_crop_and_survive_a_change_of_size():
+    planner = RegionPlanner("auto", MODEL)
+    for number, size in enumerate([HD, HD, UHD, UHD, HD]):
+        box = (100, 50, size[0] - 300, size[1])
+        view = FrameView(frame_with([walker(5 * number)], size).image, "GRAY", box)
+        assert all(contains(box, r.box) for r in planner.plan(view, info_of(number, size)))
+
+
+def detector_id(fps, **options):
+    app = edge.app(name="a")(lambda camera: camera.sample(fps=fps).detect("people", **options))
+    plan = compile_applications([(app, "c")], resolve)
+    return next(p.id for p in plan.operators if p.kind == "detect")
+
+
+def test_only_modes_with_state_depend_on_the_sampling():
+    assert detector_id(5) == detector_id(2, regions="frame") != detector_id(5, regions="tiles")
+    assert detector_id(5, regions="tiles") == detector_id(2, regions="tiles")
+    assert detector_id(5, regions="auto") != detector_id(2, regions="auto")
+    with pytest.raises(GraphError, match="one of frame, tiles, motion, auto"):
+        detector_id(5, regions="tile")
+
+
+@pytest.mark.parametrize("size", [(768, 576), (1280, 720), HD, UHD])
+def test_the_gate_notices_a_small_person_at_any_resolution(size):
+    def gate(threshold):
+        return Gate(
+            threshold=threshold, hold_ns=0, sensitivity=10, adapt_ns=5 * 10**9, every_ns=None,
+            zone=None,
+        )  # fmt: skip
+
+    default, coarse = gate(0.004), gate(0.05)
+    views = [frame_with([walker(n)] if n >= 10 else [], size) for n in range(20)]
+    passed = [default.step(view, info_of(n, size)) for n, view in enumerate(views)]
+    assert passed[1:] == [False] * 9 + [True] * 10
+    assert sum(coarse.step(view, info_of(n, size)) for n, view in enumerate(views)) == 1
