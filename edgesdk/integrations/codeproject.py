@@ -51,12 +51,14 @@ def make_codeproject_app(
     default: Callable[[], ModelCard],
     *,
     patience_s: float = _PATIENCE_S,
+    tiles: bool = False,
 ) -> Starlette:
     """Makes the ASGI application.
 
     default: gives the card of ``/v1/vision/detection``; ``/v1/vision/custom/NAME`` is the model of
     that name, or *default* where there is none, since clients have names of CodeProject's own
-    models built in. patience_s: seconds until an answer is sent at the latest.
+    models built in. patience_s: seconds until an answer is sent at the latest. tiles: split large
+    images into overlapping tiles, to find small objects.
     """
 
     def card_of(name: str | None) -> ModelCard:
@@ -87,6 +89,7 @@ def make_codeproject_app(
             deadline_ns=began + round(patience_s * 1e9),
             done=lambda answer: loop.call_soon_threadsafe(settle, answer),
             score=least,
+            tiles=tiles,
         )
         try:
             return await asyncio.wait_for(ended, patience_s + 0.1)

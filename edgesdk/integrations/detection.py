@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError
+from edgesdk.integrations.tiles import TiledRequest
 from edgesdk.runtime.model_session import KnownModel
 from edgesdk.runtime.request import ImageRegion, Outcome, Request, Terms
 from edgesdk.snapshot import ClientView
@@ -133,13 +134,14 @@ class DetectionService:
         deadline_ns: int,
         done: Callable[[Answer], object],
         score: float | None = None,
+        tiles: bool = False,
     ) -> None:
         """Finds objects in *picture* by the model *card*, which :meth:`load` was given.
 
         client: who asks; its requests share fairly with those of others. deadline_ns: when the
         answer is of use at the latest, of ``time.monotonic_ns()``. done: called once, soon after
         that at the latest, from another thread; it must not block. score: the lowest that counts;
-        default: what the card says.
+        default: what the card says. tiles: split a large image into overlapping tiles.
         """
         began = time.monotonic_ns()
         with self._lock:
@@ -165,7 +167,12 @@ class DetectionService:
                 client, client, frozenset((client,)), self._weight, card.digest, interactive=True
             ),
         )
-        self._node.inference.submit(request)
+        if tiles and isinstance(picture, ImageRegion) and card.backbone is None:
+            requests = TiledRequest(request, picture, card.input_size).parts
+        else:
+            requests = [request]
+        for one in requests:
+            self._node.inference.submit(one)
 
     def refuse(self, client: str, reason: str) -> None:
         """Counts a request of *client* that :meth:`detect` was not given: ``malformed``,

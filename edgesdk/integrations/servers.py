@@ -63,7 +63,9 @@ class IntegrationServers:
         if config.http is not None:
             from edgesdk.integrations.codeproject import make_codeproject_app
 
-            app = make_codeproject_app(self.detection, node.registry, self._default_model)
+            app = make_codeproject_app(
+                self.detection, node.registry, self._default_model, tiles=config.tiles
+            )
             self._closing.callback(_serve_http(app, config.http))
             threading.Thread(target=self._fetch_default, name="fetch", daemon=True).start()
         if config.mqtt is not None:

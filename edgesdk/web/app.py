@@ -99,12 +99,13 @@ def make_app(
     async def preview(request: Request) -> Response:
         name, kind = request.path_params["name"], request.path_params["kind"]
         large = request.query_params.get("size") == "large"
+        regions = request.query_params.get("regions") == "1"
         if name not in view.snapshot().cameras or kind not in ("mjpg", "jpg"):
             return PlainTextResponse(f"there is no camera {name!r}\n", 404)
         try:
             if kind == "mjpg":
-                return hub.stream(name, large=large)
-            picture = await hub.still(name, large=large)
+                return hub.stream(name, large=large, regions=regions)
+            picture = await hub.still(name, large=large, regions=regions)
             if not picture:
                 return PlainTextResponse("there is no picture yet\n", 503)
             return Response(picture, media_type="image/jpeg")

@@ -20,16 +20,18 @@ _BOXES = 200
 _FONT = cv2.FONT_HERSHEY_SIMPLEX
 _GREY = (150, 150, 150)
 _SHAPE = (255, 200, 60)
+_REGION = (120, 255, 120)
 _DARK = (20, 20, 20)
 
 Picture = NDArray[np.uint8]
 Colour = tuple[int, int, int]
 
 
-def draw(frame: PreviewFrame, most_width: int = 960) -> bytes:
+def draw(frame: PreviewFrame, most_width: int = 960, *, regions: bool = False) -> bytes:
     """Draws *frame*, at most 960 pixels wide, with boxes, labels and track numbers; returns a JPEG.
 
     It is at most *most_width* pixels wide; a small one is enlarged, so that labels do not cover it.
+    *regions* adds the outlines of the regions that detectors examined.
     """
     height, width = frame.pixels.shape[:2]
     scale = min(max(1.0, _LEAST_SIDE / max(1, width, height)), most_width / max(1, width))
@@ -42,6 +44,8 @@ def draw(frame: PreviewFrame, most_width: int = 960) -> bytes:
     canvas = np.ascontiguousarray(picture, np.uint8)
     if canvas is frame.pixels:  # a resize to the same size may hand back its input
         canvas = canvas.copy()
+    for examined in frame.regions if regions else ():
+        _draw_regions(canvas, examined, scale)
     for shape in frame.shapes:
         _draw_shape(canvas, shape, frame.measurements)
     for detections in frame.detections.values():
@@ -96,6 +100,14 @@ def _measured(output: str, value: Any) -> str:
         if isinstance(number, int | float) and not isinstance(number, bool)
     ]
     return "  ".join([output.partition(".")[2], *numbers])
+
+
+def _draw_regions(canvas: Picture, regions: Detections, scale: float) -> None:
+    corners = (regions.boxes * scale).round().astype(int).tolist()
+    for (x1, y1, x2, y2), kind in zip(corners, regions.labels, strict=True):
+        if kind != "frame":
+            cv2.rectangle(canvas, (x1, y1), (x2 - 1, y2 - 1), _REGION, 1)
+            _draw_label(canvas, kind, x1, y2, _REGION)
 
 
 def _draw_boxes(canvas: Picture, detections: Detections, scale: float) -> None:

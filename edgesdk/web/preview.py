@@ -33,6 +33,9 @@ _BOUNDARY = b"edgesdk-picture"
 _SMALL, _LARGE = 960, 1920  # pixels wide, at most
 
 
+_Key = tuple[str, int, bool]  # camera, width, and whether regions are drawn
+
+
 class TooManyViewers(Exception):
     pass
 
@@ -40,32 +43,32 @@ class TooManyViewers(Exception):
 class PreviewHub:
     def __init__(self, view: NodeView) -> None:
         self._view = view
-        self._pictures: dict[tuple[str, int], _Pictures] = {}
-        self._lingering: dict[tuple[str, int], asyncio.TimerHandle] = {}
+        self._pictures: dict[_Key, _Pictures] = {}
+        self._lingering: dict[_Key, asyncio.TimerHandle] = {}
         self._viewers = 0
         self._drawing = ThreadPoolExecutor(1, thread_name_prefix="preview")
 
-    def stream(self, camera: str, *, large: bool = False) -> Response:
+    def stream(self, camera: str, *, large: bool = False, regions: bool = False) -> Response:
         """Returns a response that shows *camera* until the viewer leaves. Raises TooManyViewers.
 
-        large: as many pixels as a full screen has. Raises TooManyViewers.
+        large: as many pixels as a full screen has. regions: draw the detectors' regions.
         """
         if self._viewers >= _VIEWERS:
             raise TooManyViewers(f"{_VIEWERS} viewers are connected already, which is the limit")
         self._viewers += 1
-        return _MjpegResponse(self, self._join(camera, large))
+        return _MjpegResponse(self, self._join(camera, large, regions))
 
     def leave(self, pictures: _Pictures) -> None:
         """Removes the viewer of a stream."""
         self._viewers -= 1
         self._part(pictures)
 
-    async def still(self, camera: str, *, large: bool = False) -> bytes:
+    async def still(self, camera: str, *, large: bool = False, regions: bool = False) -> bytes:
         """Returns the newest picture; empty if none comes within two seconds.
 
         Pictures go on being made for a moment, for who asks again and again.
         """
-        pictures = self._join(camera, large)
+        pictures = self._join(camera, large, regions)
         try:
             return (await pictures.next(0))[1]
         finally:
@@ -89,8 +92,8 @@ class PreviewHub:
     def close(self) -> None:
         self._drawing.shutdown(wait=False, cancel_futures=True)
 
-    def _join(self, camera: str, large: bool) -> _Pictures:
-        key = camera, _LARGE if large else _SMALL
+    def _join(self, camera: str, large: bool, regions: bool) -> _Pictures:
+        key = camera, _LARGE if large else _SMALL, regions
         pictures = self._pictures.get(key)
         if pictures is None:
             pictures = self._pictures[key] = _Pictures(self._view, key, self._drawing)
@@ -111,9 +114,9 @@ class PreviewHub:
 class _Pictures:
     """Holds the newest picture of one camera, for all its viewers."""
 
-    def __init__(self, view: NodeView, key: tuple[str, int], drawing: ThreadPoolExecutor) -> None:
+    def __init__(self, view: NodeView, key: _Key, drawing: ThreadPoolExecutor) -> None:
         self.key = key
-        self.camera, self._width = key
+        self.camera, self._width, self._regions = key
         self.viewers = 0
         self.ended = False
         self.newest = b""
@@ -156,7 +159,7 @@ class _Pictures:
                         await self._show(partial(placeholder, state))
                 elif shown is None or shown() is not frame:
                     shown = weakref.ref(frame)
-                    await self._show(partial(draw, frame, self._width))
+                    await self._show(partial(draw, frame, self._width, regions=self._regions))
                 del frame  # it may hold a slot of the ring
                 await asyncio.sleep(_PERIOD_S)
         finally:

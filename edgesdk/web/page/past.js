@@ -116,6 +116,9 @@ function draw() {
     made.addEventListener("keydown", ({ key }) => key === "Enter" && pick());
     return made;
   });
+  for (const region of given?.regions ?? []) {
+    parts.unshift(rectangle(region.box, "region", `${region.label} region`));
+  }
   for (const said of seen.verdicts.filter(({ verdict }) => verdict === "missing")) {
     parts.push(rectangle(said.box, "missing", `missing: ${said.label}`));
   }

@@ -146,6 +146,14 @@ copy.addEventListener("click", async () => {
     getSelection().selectAllChildren(output);
   }
 });
+const regions = viewer.querySelector(".regions");
+const showsRegions = () => regions.getAttribute("aria-pressed") === "true";
+const streamOf = (name) =>
+  `/preview/${encodeURIComponent(name)}.mjpg?size=large${showsRegions() ? "&regions=1" : ""}`;
+regions.addEventListener("click", () => {
+  regions.setAttribute("aria-pressed", String(!showsRegions()));
+  image.src = streamOf(viewer.querySelector("h2").textContent);
+});
 viewer.querySelector(".close").addEventListener("click", () => viewer.close());
 viewer.addEventListener("click", (event) => { if (event.target === viewer) viewer.close(); });
 viewer.addEventListener("close", () => {
@@ -161,7 +169,7 @@ export function open(name, camera) {
   board.setAttribute("viewBox", `0 0 ${1000 * aspect} 1000`);
   viewer.querySelector("h2").textContent = name;
   image.alt = `live picture of ${name}`;
-  image.src = `/preview/${encodeURIComponent(name)}.mjpg?size=large`;
+  image.src = streamOf(name);
   kind = "";
   points = [];
   cursor = null;
