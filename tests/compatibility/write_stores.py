@@ -77,7 +77,7 @@ keep = "7d"
 app = "applications.py:cells"
 """
 SQL = (
-    "SELECT camera, incarnation, sequence, state, epoch_ms(time) AS ms, "
+    "SELECT camera, incarnation, sequence, state, epoch_us(time) AS us, "
     "len(tracks.items) AS tracks, count.total AS total FROM cells ORDER BY 1, 2, 3"
 )
 
