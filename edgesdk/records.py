@@ -169,7 +169,7 @@ class ApplicationSummary(msgspec.Struct, frozen=True, kw_only=True):
 class CameraSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Describes a camera at the end; *uri* has no credentials, *fps* is what arrived a second,
     *damaged* pictures were left out. *codec* names what decoded it too, where the user said what
-    may."""
+    may. *unrecorded* frames should have been recorded, and were not."""
 
     state: CameraState
     uri: str
@@ -180,6 +180,7 @@ class CameraSummary(msgspec.Struct, frozen=True, kw_only=True):
     damaged: Count = 0
     reason: str | None = None
     codec: str = ""
+    unrecorded: Count = 0
 
 
 class OperatorTiming(msgspec.Struct, frozen=True, kw_only=True):

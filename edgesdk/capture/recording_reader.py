@@ -17,11 +17,22 @@ from edgesdk.errors import CaptureError
 if TYPE_CHECKING:
     from edgesdk.capture.picture import DecodedPicture
 
-__all__ = ["SELECTED_ROW", "RecordedFrames", "RecordingReader", "frame_of", "read_selection"]
+__all__ = [
+    "SELECTED_ROW",
+    "VIDEO_FOLDER",
+    "RecordedFrames",
+    "RecordingReader",
+    "frame_of",
+    "read_selection",
+]
 
 SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
 """A picture to be read: its hour's folder in the camera's (``2026-12-17/15``), and whether anybody
 will look at its pixels."""
+
+
+VIDEO_FOLDER = "video"
+"""Beside a selection's file: the camera's folder, or a link to it."""
 
 
 def read_selection(source: Source) -> NDArray[np.void]:
@@ -65,7 +76,7 @@ def frame_of(row: np.void) -> dict[str, Any]:
 
 
 class RecordingReader:
-    """Plays the pictures of a selection, which lies in the camera's folder.
+    """Plays the pictures of a selection, from the :data:`VIDEO_FOLDER` beside it.
 
     Files with nothing to be looked at are not opened: of their pictures nobody may look at the
     pixels, which are whatever was in the ring's slot. A picture that cannot be decoded any more is
@@ -78,7 +89,7 @@ class RecordingReader:
         self.note: str | None = None
         self._source = source
         self._rows = read_selection(source)
-        self._folder = Path(source.location).parent
+        self._folder = Path(source.location).parent / VIDEO_FOLDER
 
     def __iter__(self) -> Iterator[DecodedPicture]:
         files = itertools.groupby(self._rows, key=lambda row: (row["hour"], int(row["file_ms"])))

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 import zlib
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -207,8 +207,14 @@ class Service:
         return f"{len(node.feeds)} cameras, {len(node.model_manager.models)} models"
 
     def _look_again(self) -> None:
-        """Reads the configuration again where ``where`` finds other cameras than before, or a
-        ladder was measured."""
+        """Reads the configuration again where ``where`` finds other cameras than before, a
+        ladder was measured, or the history folder responds again."""
+        from edgesdk.runtime.pipeline_manager import ReloadableHistory
+
+        history = self.agent.node.inference.history
+        if isinstance(history, ReloadableHistory) and history.wants_retry:
+            self._reload()
+            return
         if self._has_news() or chosen_cameras(self.agent.node.config, self._chosen) != self._chosen:
             self._reload()
 
@@ -257,7 +263,9 @@ def member_of(agent: Agent, config: Config) -> ClusterMember | None:
 
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.roster import Roster
     from edgesdk.cluster.transport import BOTH_ROLES, Handler
+    from edgesdk.runtime.node_spec import state_directory
 
     credentials = Credentials.load(config.cluster.bundle)
     if credentials.role != "node":
@@ -270,18 +278,18 @@ def member_of(agent: Agent, config: Config) -> ClusterMember | None:
         return to_builtins(value, builtin_types=(bytes,))
 
     def kept() -> str | None:
-        history = agent.node.config.history
-        return None if history is None else history.path
+        # Of the start: another path takes effect only after a restart.
+        return None if config.history is None else config.history.path
 
     def query(caller: Any, body: Any) -> Any:
         from edgesdk.history.questions import answer_query
 
         return answer_query(kept(), body)
 
-    def forget(caller: Any, body: Any) -> Any:
+    def forget(caller: Any, body: Any, dry_run: bool = False) -> Any:
         from edgesdk.history.questions import answer_forget
 
-        return answer_forget(kept(), body)
+        return answer_forget(kept(), body, dry_run=dry_run)
 
     def members(caller: Any, body: Any) -> Any:
         return [(peer.node_id, *peer.address) for peer in member.peers()]
@@ -298,11 +306,14 @@ def member_of(agent: Agent, config: Config) -> ClusterMember | None:
         return server.answer(body)
 
     filling = threading.Lock()
+    roster = Roster(state_directory(config.node), credentials)
     verbs = {
         "history.fill": Handler(fill, BOTH_ROLES, most_bytes=_FILL_BYTES),
         "history.members": Handler(members, BOTH_ROLES),
         "history.query": Handler(query),
         "history.forget": Handler(forget),
+        "history.preview": Handler(partial(forget, dry_run=True)),
+        "roster": Handler(lambda caller, body: roster.members()),
         "assign": Handler(lambda caller, body: plain(agent.assign(body))),
         "reload": Handler(lambda caller, body: plain(agent.reload())),
         "state.take": Handler(lambda caller, body: plain(agent.take_states(body))),
@@ -320,6 +331,7 @@ def member_of(agent: Agent, config: Config) -> ClusterMember | None:
         service_class=_service_class(config),
         verbs=verbs,
     )
+    member.on_joined = roster.note
     return member
 
 

@@ -336,36 +336,6 @@ def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusColl
     )
 
 
-def ask_members(
-    bundle: Path | None, peers: list[str] | None, verb: str, body: Any, seconds: float
-) -> tuple[dict[str, Any], dict[str, str]]:
-    """Asks all members at once, as the operator of *bundle*; returns their answers, and why others
-    gave none, by name. Raises EdgeError where no member is found."""
-    from edgesdk.cluster.discovery import parse_address
-    from edgesdk.cluster.transport import request
-    from edgesdk.errors import EdgeError
-
-    credentials = operator_of(bundle)
-    found = status_collector(bundle, peers).collect()
-    answers, failures = {}, {silent.node: silent.reason for silent in found.silent}
-
-    def ask(address: str) -> Any:
-        try:
-            return request(credentials, parse_address(address), verb, body, timeout=seconds)
-        except EdgeError as error:
-            return error
-
-    with ThreadPoolExecutor(32) as pool:
-        for member, said in zip(
-            found.members, pool.map(ask, [m.address for m in found.members]), strict=True
-        ):
-            if isinstance(said, EdgeError):
-                failures[member.node] = str(said)
-            else:
-                answers[member.node] = said
-    return answers, failures
-
-
 def first_members(credentials: Credentials, peers: list[str] | None) -> list[tuple[str, int]]:
     """Returns the addresses of *peers*; without any those of members on this network, and of this
     machine's own agent."""

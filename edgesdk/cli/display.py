@@ -331,6 +331,7 @@ def summary_lines(summary: RunSummary) -> list[str]:
         restarts = f", {view.restarts} restarts" if view.restarts else ""
         reason = f" ({view.reason})" if view.reason else ""
         damaged = f", {view.damaged} damaged pictures left out" if view.damaged else ""
+        damaged += f", {view.unrecorded} not recorded" if view.unrecorded else ""
         codec = f" of {view.codec}" if view.codec else ""
         lines.append(
             f"camera {name}: {view.state}{reason}, {view.frames} frames{codec}{damaged}{restarts}"

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk query``, ``why`` and ``forget``: questions about the past, and its end."""
+"""Implements ``edgesdk query`` and ``why``: questions about stored results and recordings."""
 
 from __future__ import annotations
 
@@ -10,13 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from edgesdk.cli.cluster import ask_members
+from edgesdk.cli.ask_cluster import Cluster, ClusterNodes
 from edgesdk.cli.options import Bundle, ConfigFile, HistoryFolder, Peers
 from edgesdk.errors import HistoryError, UsageError
-
-Cluster = Annotated[
-    bool, typer.Option("--cluster", help="Of all nodes of the cluster, as its operator.")
-]
 
 if TYPE_CHECKING:
     from edgesdk.graph import Application
@@ -32,8 +28,6 @@ if TYPE_CHECKING:
 _BEFORE_NS, _AFTER_NS = 20_000_000_000, 1_000_000_000
 # What is so near in time is at the same place.
 _APART_NS = 300_000_000
-# What nodes may take: a question is answered within a minute, or not.
-_ANSWER_S = 70.0
 
 
 def query(
@@ -60,16 +54,26 @@ def query(
     from edgesdk.history.archive import Archive
     from edgesdk.history.node_history import history_root
     from edgesdk.history.query import ResultTables
-    from edgesdk.records import encode_line
 
+    missing: list[str] = []
     for file in results or ():
         if not file.is_file():
             raise UsageError(f"--results {file}: no such file")
     if cluster or bundle:
-        answer = _of_cluster(sql, then, bundle, peer)
+        answer, missing = _of_cluster(sql, then, ClusterNodes(bundle, peer))
     else:
         files = results or Archive(history_root(run_settings(config), history)).results()
         answer = ResultTables(files).query(sql)
+    _print_rows(answer, as_json)
+    if missing:
+        # Not raised: with --json its document would be taken for a row.
+        print(f"error: the answer is partial; it lacks {', '.join(missing)}", file=sys.stderr)
+        raise typer.Exit(HistoryError.exit_code)
+
+
+def _print_rows(answer: QueryResult, as_json: bool) -> None:
+    from edgesdk.records import encode_line
+
     if as_json:
         for row in answer.rows:
             sys.stdout.buffer.write(
@@ -86,64 +90,25 @@ def query(
     Console(soft_wrap=not sys.stdout.isatty()).print(table, markup=False)
 
 
-def _of_cluster(
-    sql: str, then: str | None, bundle: Path | None, peers: list[str] | None
-) -> QueryResult:
-    """Asks each node of its own results, and puts the answers together."""
-    from edgesdk.history.query import MOST_ROWS, QueryResult, combined
+def _of_cluster(sql: str, then: str | None, nodes: ClusterNodes) -> tuple[QueryResult, list[str]]:
+    """Asks each node of its own results; returns the combined answer, and the nodes that are
+    missing from it."""
+    from edgesdk.history.query import MOST_ROWS, QueryResult, combined, lacks_results
 
-    answers, failures = ask_members(bundle, peers, "history.query", {"sql": sql}, _ANSWER_S)
-    if failures and not answers:
-        raise UsageError(next(iter(failures.values())))
+    answers, failures = nodes.ask("history.query", {"sql": sql})
+    missing = [node for node, reason in failures.items() if not lacks_results(reason)]
+    refusals = [reason for node, reason in failures.items() if node not in nodes.absent]
     for node, reason in failures.items():
-        print(f"{node}: {reason}", file=sys.stderr)
+        if answers or node in nodes.absent:
+            print(f"{node}: {reason}", file=sys.stderr)
+    if not answers:
+        raise UsageError(min(refusals, key=lacks_results))
     found = {node: QueryResult(**answer) for node, answer in answers.items()}
     for node, answer in found.items():
         if len(answer.rows) == MOST_ROWS:
             advice = "let the query count or sum up"
             print(f"{node}: only the first {MOST_ROWS} rows are here; {advice}", file=sys.stderr)
-    return combined(found, then) if then else combined(found)
-
-
-def forget(
-    camera: Annotated[str, typer.Argument(metavar="CAMERA")],
-    since: Annotated[str, typer.Argument(metavar="FROM", help='Such as "2026-12-17 15:00".')],
-    until: Annotated[str, typer.Argument(metavar="TO")],
-    history: HistoryFolder = None,
-    config: ConfigFile = None,
-    cluster: Cluster = False,
-    bundle: Bundle = None,
-    peer: Peers = None,
-) -> None:
-    """Delete all that is kept of a camera from one moment to another."""
-    from edgesdk.cli.past import parse_span
-    from edgesdk.cli.run import run_settings
-    from edgesdk.history.archive import Archive
-    from edgesdk.history.node_history import history_root
-
-    start, end = parse_span(since, until)
-    if cluster or bundle:
-        _forget_everywhere(camera, start, end, bundle, peer)
-        return
-    archive = Archive(history_root(run_settings(config), history))
-    if camera not in archive.cameras():
-        listed = ", ".join(archive.cameras()) or "none"
-        raise UsageError(f"nothing is kept of a camera {camera!r}; cameras there: {listed}")
-    gone = archive.forget(camera, start, end)
-    print(f"{camera}: {gone.pictures} pictures and {gone.results} results are gone")
-
-
-def _forget_everywhere(
-    camera: str, start: int, end: int, bundle: Path | None, peers: list[str] | None
-) -> None:
-
-    body = {"camera": camera, "start_ns": start, "end_ns": end}
-    answers, failures = ask_members(bundle, peers, "history.forget", body, _ANSWER_S)
-    for node, (pictures, results) in answers.items():
-        print(f"{node}: {pictures} pictures and {results} results of {camera} are gone")
-    if failures:
-        reasons = "; ".join(f"{node}: {reason}" for node, reason in failures.items())
-        raise HistoryError(f"these nodes still have what they keep of {camera}: {reasons}")
+    return combined(found, then) if then else combined(found), missing
 
 
 def why(

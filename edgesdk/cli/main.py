@@ -34,7 +34,7 @@ _COMMANDS = {
     "agent": ("agent:agent", "Run a node from a configuration file."),
     "query": ("history:query", "Answer a question about stored results, in SQL."),
     "why": ("history:why", "Say which operator lost a thing in a picture."),
-    "forget": ("history:forget", "Delete what is kept of a camera."),
+    "forget": ("forget:forget", "Delete a camera's recordings of a time span."),
     "ladder": ("ladder:ladder", "Measure what less exact ways to detect save."),
     "models": ("models:app", "List, pull, add, show and verify models."),
     "graph": ("graph:graph", "Show an application's graph, and what is shared."),

@@ -113,6 +113,8 @@ class Member:
         self._verbs = dict(verbs or {})
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
+        self.on_joined: Callable[[Peer], None] = lambda peer: None
+        """Called with each peer that connects, on the transport's thread: it must not wait."""
         self.bans = PeerBanList(self.started_ns, who=self._name, banned=self._banned)
         self._told_ns: int | None = None
         self._refresh_ns = 0
@@ -430,6 +432,7 @@ class Member:
     def _joined(self, peer: Peer) -> None:
         known = self._peers.get(peer.number)
         self._peers[peer.number] = peer
+        self.on_joined(peer)
         if known is not None and known.incarnation != peer.incarnation:
             self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
         self._introduce(peer)

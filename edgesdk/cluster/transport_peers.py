@@ -67,6 +67,8 @@ class Peer:
     version: str
     expires: datetime
     incarnation: int = 0
+    serial: int = 0
+    """Of its certificate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,6 +355,7 @@ class PeerLinks:
             version=hello.version,
             expires=connection.certificate.not_valid_after_utc,
             incarnation=hello.incarnation,
+            serial=connection.certificate.serial_number,
         )
         self._selector.register(link.sock, selectors.EVENT_READ, partial(self._ready, link))
         self._dialer.reached(address, now)

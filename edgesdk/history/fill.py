@@ -7,6 +7,7 @@ scheduler; what gates decided and what models gave goes back, and nothing stays 
 
 from __future__ import annotations
 
+import re
 import tempfile
 import threading
 import time
@@ -21,7 +22,7 @@ import numpy as np
 
 from edgesdk.capture import CaptureSupervisor, parse_source
 from edgesdk.capture.recorder import video_name
-from edgesdk.capture.recording_reader import SELECTED_ROW
+from edgesdk.capture.recording_reader import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.errors import UsageError, WireError
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
@@ -235,11 +236,14 @@ def _unpack(request: FillRequest, folder: Path) -> Path:
     for name in {(row["hour"].decode("ascii", "replace"), int(row["file_ms"])) for row in rows}:
         hour, file_ms = name
         data = request.files.get(f"{hour}/{file_ms}")
-        # The name becomes a path: it is made of digits alone.
-        if data is None or not hour.replace("-", "").replace("/", "").isdigit():
+        # A peer chose the name, and it becomes a path.
+        if not re.fullmatch(r"[0-9]{4}-[0-9]{2}-[0-9]{2}/[0-9]{2}", hour):
+            raise WireError(f"{hour!r} is not an hour such as 2026-12-17/15")
+        if data is None:
             raise WireError("the video of a picture is missing")
-        (folder / hour).mkdir(parents=True, exist_ok=True)
-        (folder / hour / video_name(file_ms)).write_bytes(data)
+        videos = folder / VIDEO_FOLDER / hour
+        videos.mkdir(parents=True, exist_ok=True)
+        (videos / video_name(file_ms)).write_bytes(data)
     selection = folder / "selection"
     selection.write_bytes(request.rows)
     return selection

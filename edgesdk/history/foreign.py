@@ -19,9 +19,11 @@ from typing import NamedTuple
 import numpy as np
 
 from edgesdk.capture.recorder import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
+from edgesdk.capture.recording_files import locked_folder
 from edgesdk.errors import UsageError
 from edgesdk.files import write_atomically
-from edgesdk.history.archive import HOUR_NS, Archive, read_rows
+from edgesdk.history.archive import HOUR_NS, Archive
+from edgesdk.history.hour_files import read_rows
 from edgesdk.runtime.model_manager import Progress, no_progress
 
 _FRIGATE = re.compile(r"(\d{4}-\d\d-\d\d)/(\d\d)/([^/]+)/(\d\d)\.(\d\d)\.mp4")  # UTC
@@ -50,17 +52,19 @@ def index_recordings(
         return None
     name = hashlib.sha256(str(root.absolute()).encode()).hexdigest()[:16]
     archive = Archive(state / "recordings" / name)
-    for hour in list(archive.hours()):
-        if not any(link.exists() for link in hour.folder.glob("*.mp4")):
-            shutil.rmtree(hour.folder)  # its recordings have been deleted
     next_of = {one.path: after for one, after in pairwise(files) if one.camera == after.camera}
     wanted = [f for f in files if start_ns - HOUR_NS < f.begins_ns < end_ns]
-    if not wanted:
-        raise UsageError(f"{root}: no recording of that time is there")
-    for number, file in enumerate(wanted):
-        progress("reading the recordings' index", number / len(wanted))
-        with suppress(FileNotFoundError):  # deleted meanwhile
-            _index(archive.root / _safe(file.camera), file, next_of.get(file.path))
+    archive.root.mkdir(parents=True, exist_ok=True)
+    with locked_folder(archive.root):  # runs side by side share the index
+        for hour in list(archive.hours()):
+            if not any(link.exists() for link in hour.folder.glob("*.mp4")):
+                shutil.rmtree(hour.folder)  # its recordings have been deleted
+        if not wanted:
+            raise UsageError(f"{root}: no recording of that time is there")
+        for number, file in enumerate(wanted):
+            progress("reading the recordings' index", number / len(wanted))
+            with suppress(FileNotFoundError):  # deleted meanwhile
+                _index(archive.root / _safe(file.camera), file, next_of.get(file.path))
     return archive
 
 

@@ -104,7 +104,7 @@ class Helpers:
                 return
             try:
                 self._store(answer)
-            except (OSError, sqlite3.Error, IndexError) as error:
+            except (OSError, sqlite3.Error, HistoryError, IndexError) as error:
                 log.warning("history: what a node computed was not kept: %s", error)
                 return
             failures = 0
@@ -125,7 +125,7 @@ class Helpers:
             kept = KeptValue(self._folder.name, *frame, one.operator, content)
             by_hour.setdefault(hour_folder(self._folder, one.utc_ns), []).append(kept)
         for folder, found in by_hour.items():
-            write_values(folder, found)
+            write_values(folder, found, live=False)
 
     def _next(self) -> Piece | None:
         """Returns the last piece that this node will not come to soon."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,23 +20,30 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
+from edgesdk.durations import DiskSpace, parse_space
 from edgesdk.errors import ConfigError, HistoryError, UsageError
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.history.archive import HOUR_NS, Archive
+from edgesdk.history.archive import HOUR_NS, Archive, Hour
+from edgesdk.history.hour_files import is_results_file
+from edgesdk.history.housekeeping import Housekeeper
+from edgesdk.history.ownership import HISTORY_VERSION, CameraFolders, RetentionSettings, owner_id
 from edgesdk.history.query import OF_ITS_OWN
 from edgesdk.history.results import HistorySink
 from edgesdk.history.values import StoredValue, ValueReader, ValueWriter
 from edgesdk.records import Provenance
-from edgesdk.runtime.node_spec import state_directory
+from edgesdk.runtime.node_spec import node_name, state_directory
 from edgesdk.sinks import Sink
+from edgesdk.stores import mark_folder
 
 log = logging.getLogger(__name__)
 
-_RESULTS_NS = 365 * 24 * HOUR_NS
 # Results of an hour may come so long after it.
 _LATE_NS = 600_000_000_000
 _PACKED = 24
-_LOOK_SECONDS = 300.0
+_TEND_SECONDS, _SWEEP_SECONDS = 10.0, 300.0
+_DISK_SECONDS, _CLOSE_SECONDS = 8.0, 1.0
+# A run over recordings has no deadline, and what it computed should not be lost.
+_PAST_CLOSE_SECONDS = 15.0
 # Idle work begins so long after the start, and then so often.
 _FIRST_SECONDS, _WORK_SECONDS = 600.0, 3600.0
 # `-m` would put the working directory first in the path.
@@ -64,41 +74,92 @@ class BlankHistory:
 
 
 class LiveHistory(BlankHistory):
-    """Keeps the values and results of a running node, and deletes what has had its time.
+    """Stores the values and results of a running node, and applies retention.
 
-    It is given to :class:`~edgesdk.runtime.Node`, which calls it on its dispatcher: nothing here
-    waits. *keep_ns* has the cameras whose video and values are kept, and for how long. *config* is
-    the node's. *clock*: as ``time.monotonic``.
+    It is given to :class:`~edgesdk.runtime.Node`, which calls it on its dispatcher: only
+    :meth:`prepare` waits for the disk. *keep_ns* has the cameras that are recorded, with their
+    retention periods; *results_ns* is None for the default. *free* is a share of the disk, or an
+    amount. *config* is the node's. *clock*: as ``time.monotonic``. Raises OSError where the state
+    directory cannot be written.
     """
 
     def __init__(
         self,
         root: Path,
-        keep_ns: Mapping[str, int],
-        results_ns: int,
-        free: float,
+        keep_ns: Mapping[str, int | None],
+        results_ns: int | None,
+        free: float | DiskSpace,
         config: Config | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.root = root
         self._config, self._clock = config or Config(), clock
-        self.sink = HistorySink(root)
-        self._keep_ns = dict(keep_ns)
-        self._results_ns, self._free = results_ns, free
-        self._archive = Archive(root)
+        state = state_directory(self._config.node)
+        space = free if isinstance(free, DiskSpace) else DiskSpace(share=free)
+        settings = RetentionSettings(dict(keep_ns), results_ns, space)
+        self._folders = CameraFolders(root, owner_id(state), node_name(self._config.node), settings)
+        self._housekeeper = Housekeeper(self._folders, state)
+        self.sink = HistorySink(root, self._folders.folder)
+        self._writer = ValueWriter(self._folders.folder)
+        self._incarnations: dict[str, int] = {}
+        self._recorded: Mapping[str, str] = {}
+        self._asking: threading.Thread | None = None
         self._packing: subprocess.Popen[bytes] | None = None
         self._working: subprocess.Popen[bytes] | None = None
-        self._look_at = 0.0
         self._work_at = clock() + _FIRST_SECONDS
-        self._writer = ValueWriter(root, self._prune, clock)
+        self._changed, self._closed = threading.Event(), False
+        self._thread = threading.Thread(target=self._tend, name="retention", daemon=True)
+
+    def open(self) -> None:
+        """Creates and marks the folder. Raises HistoryError where it has a newer format, and
+        OSError."""
+        self._ask_disk(self._mark_root)
+
+    def prepare(self, config: Config, cameras: Iterable[str]) -> Mapping[str, str]:
+        """Claims the folders that *config* records to, and looks up the last incarnations of
+        *cameras*; returns the folders by camera, for :meth:`apply`.
+
+        Where the disk fails or does not respond, a camera is left out and this is logged.
+        """
+        keep_ns = self._settings_of(config).keep_ns
+        for camera in cameras:
+            recorded = bool(keep_ns.get(camera))
+            if camera in self._incarnations and (self._folders.known(camera) or not recorded):
+                continue
+            reason: object = f"{self.root} does not respond"
+            try:
+                if self._ask_disk(partial(self._look_up, camera, recorded)):
+                    continue
+            except (OSError, HistoryError) as error:
+                reason = error
+            if recorded:
+                log.error("camera %s is not recorded: %s", camera, reason)
+        ready = (name for name in self._incarnations.copy() if keep_ns.get(name))
+        return {name: str(folder) for name in ready if (folder := self._folders.known(name))}
+
+    def apply(self, config: Config, folders: Mapping[str, str]) -> None:
+        """Goes over to the periods of *config*, and records to the *folders* of :meth:`prepare`."""
+        self._folders.settings, self._recorded = self._settings_of(config), folders
+        if self._follows(config):
+            self._config = config
+        self._changed.set()
+        if self._thread.ident is None:
+            self._thread.start()
+
+    @property
+    def wants_retry(self) -> bool:
+        """Returns whether the folder of a camera that is not recorded has become available."""
+        wanted = {name for name, keep_ns in self._folders.settings.keep_ns.items() if keep_ns}
+        missing = wanted & self._config.cameras.keys() - self._recorded.keys()
+        return any(self._folders.known(name) for name in missing) and not self._is_stuck
 
     def record(self, camera: str) -> str:
-        """Returns the folder in which *camera*'s stream is kept; empty if it is not."""
-        return str(self.root / camera) if camera in self._keep_ns else ""
+        """Returns the folder in which *camera* is recorded; empty if it is not."""
+        return self._recorded.get(camera, "")
 
     def incarnation(self, camera: str) -> int:
-        """Returns the last incarnation of *camera* of which anything is kept."""
-        return self._archive.incarnation(camera)
+        """Returns the last incarnation of *camera* that was on the disk at :meth:`prepare`."""
+        return self._incarnations.get(camera, 0)
 
     def keep(
         self,
@@ -108,58 +169,122 @@ class LiveHistory(BlankHistory):
         values: Sequence[Any],
         made_by: Sequence[Provenance],
     ) -> None:
-        if camera in self._keep_ns:
+        if camera in self._recorded:
             self._writer.keep(camera, operator, info, values, made_by)
 
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
-        if camera in self._keep_ns:
+        if camera in self._recorded:
             self._writer.keep_gate(camera, operator, info, passed)
 
     def close(self) -> None:
-        """Writes what waits. Idempotent."""
-        self._writer.close()
+        """Writes what waits, as far as the disk allows in a second. Idempotent."""
+        self._closed, until = True, time.monotonic() + _CLOSE_SECONDS
+        self._changed.set()
+        self._writer.close(_CLOSE_SECONDS)
+        if self._thread.is_alive():
+            self._thread.join(max(0.0, until - time.monotonic()))
         if self._working is not None:
             self._working.kill()
-            self._working.wait()
+            with suppress(subprocess.TimeoutExpired):
+                self._working.wait(0.2)
 
-    def _prune(self) -> None:
-        """Looks after the disk often, and after what is old seldom: there may be many hours."""
+    def _follows(self, config: Config) -> bool:
+        """Returns whether *config* is about this folder; another one needs a restart."""
+        return config.history is not None and Path(config.history.path) == self.root
+
+    def _settings_of(self, config: Config) -> RetentionSettings:
+        return retention_settings(config) if self._follows(config) else self._folders.settings
+
+    @property
+    def _is_stuck(self) -> bool:
+        return self._asking is not None and self._asking.is_alive()
+
+    def _ask_disk(self, call: Callable[[], None]) -> bool:
+        """Runs *call* and raises what it raises; returns False if the disk hangs, so that analysis
+        starts without it."""
+        if self._is_stuck:
+            return False
+        raised: list[Exception] = []
+
+        def run() -> None:
+            try:
+                call()
+            except Exception as error:
+                raised.append(error)
+
+        self._asking = threading.Thread(target=run, name="history folder", daemon=True)
+        self._asking.start()
+        self._asking.join(_DISK_SECONDS)
+        if raised:
+            raise raised[0]
+        return not self._is_stuck
+
+    def _mark_root(self) -> None:
+        self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
-            if self._clock() < self._look_at and not self._archive.is_full(self._free):
-                return
-            self._look_at = self._clock() + _LOOK_SECONDS
-            done = self._archive.prune(time.time_ns(), self._keep_ns, self._results_ns, self._free)
+            mark_folder(self.root, HISTORY_VERSION, HistoryError)
         except OSError as error:
-            done = [f"old hours were not deleted: {error}"]
-        for words in done:
-            log.warning("history: %s", words)
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # retention will make room
+                raise
+
+    def _look_up(self, camera: str, recorded: bool) -> None:
+        archive = Archive(self.root)
+        archive.check_version()
+        if recorded or (self.root / camera).exists():
+            self._incarnations[camera] = archive.incarnation(self._folders.claim(camera).name)
+        self._incarnations.setdefault(camera, 0)
+
+    def _tend(self) -> None:
+        """Checks the free space often, and the age of recordings seldom: there are many hours."""
+        sweep_at = 0.0
+        while not self._closed:
+            if self._changed.is_set():
+                self._changed.clear()
+                sweep_at = 0.0
+            self._housekeeper.observe_clock(
+                time.time_ns(), time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+            )
+            if self._clock() >= sweep_at or self._housekeeper.is_full():
+                sweep_at = self._clock() + _SWEEP_SECONDS
+                try:
+                    self._start_idle_work(self._housekeeper.sweep())
+                except Exception:
+                    log.exception("retention met an error, and will try again")
+            if not self._closed:
+                self._changed.wait(_TEND_SECONDS)
+
+    def _start_idle_work(self, hours: Sequence[Hour]) -> None:
+        if self._closed:
+            return
         if self._packing is None or self._packing.poll() is not None:
-            self._packing = self._pack()
+            self._packing = self._pack(hours)
         ended = self._working is None or self._working.poll() is not None
-        if ended and self._keep_ns and self._clock() > self._work_at:
+        if ended and self._recorded and self._clock() > self._work_at:
             self._work_at = self._clock() + _WORK_SECONDS
             self._working = self._work()
 
-    def _pack(self) -> subprocess.Popen[bytes] | None:
-        """Starts to pack the results of hours that have ended, where DuckDB is installed.
+    def _pack(self, hours: Sequence[Hour]) -> subprocess.Popen[bytes] | None:
+        """Starts to pack the results of *hours* that have ended, where DuckDB is installed.
 
         In a process of its own: it needs 160 MB for a second."""
         ended = time.time_ns() - HOUR_NS - _LATE_NS
-        folders = [hour.folder for hour in self._archive.hours() if hour.begins_ns < ended]
-        folders = [folder for folder in folders if any(folder.glob("*.jsonl"))]
+        folders = [hour.folder for hour in hours if hour.begins_ns < ended]
+        folders = [one for one in folders if any(map(is_results_file, one.glob("*.jsonl")))]
         if not folders or find_spec("duckdb") is None:
             return None
         return subprocess.Popen([sys.executable, "-c", OF_ITS_OWN, *map(str, folders[:_PACKED])])
 
     def _work(self) -> subprocess.Popen[bytes]:
         """Starts :mod:`edgesdk.history.idle_work`, which is told no address of a camera."""
+        # A folder with another name than its camera's is left out: that name is another node's.
+        cameras = [name for name, folder in self._recorded.items() if Path(folder).name == name]
         said = Config(
             node=self._config.node,
-            cameras={name: CameraConfig(uri="synthetic:") for name in self._keep_ns},
+            cameras={name: CameraConfig(uri="synthetic:") for name in cameras},
             apps={
                 name: ApplicationConfig(
                     app=app.app,
-                    cameras=app.cameras and tuple(c for c in app.cameras if c in self._keep_ns),
+                    cameras=app.cameras and tuple(c for c in app.cameras if c in cameras),
                     exact=app.exact,
                     fps=app.fps,
                     accuracy=app.accuracy,
@@ -187,7 +312,7 @@ class PastHistory(BlankHistory):
         self.rows: dict[str, NDArray[np.void]] = {}
         self._at: dict[str, int] = {}
         self._root = root
-        self._writer = ValueWriter(root)
+        self._writer = ValueWriter(self.folder, live=False)
         # A run that is broken off goes on where it was.
         self.keep, self.keep_gate = self._writer.keep, self._writer.keep_gate
         self._readers: dict[str, ValueReader] = {}
@@ -211,7 +336,7 @@ class PastHistory(BlankHistory):
 
     def close(self) -> None:
         """Writes what waits, and closes what was read. Idempotent."""
-        self._writer.close()
+        self._writer.close(_PAST_CLOSE_SECONDS)
         for reader in self._readers.values():
             reader.close()
 
@@ -245,7 +370,7 @@ class HistoryNote(msgspec.Struct):
     """Tells later commands on this machine where the past is, and which applications made it.
 
     *bundle* and *listen* are those of the node's [cluster]; members may see what cameras of
-    *shared* have recorded.
+    *shared* have recorded. *owner* is the id that marks the node's folders.
     """
 
     path: str
@@ -253,6 +378,7 @@ class HistoryNote(msgspec.Struct):
     bundle: str = ""
     listen: str = ""
     shared: list[str] = []
+    owner: str = ""
 
 
 def read_note(config: Config) -> HistoryNote | None:
@@ -277,7 +403,8 @@ def kept_applications(config: Config) -> list[str]:
 
 def history_root(config: Config, given: Path | None = None) -> Path:
     """Returns the folder of the past: *given*, or as *config* says, or that of the node that kept
-    one last on this machine. Raises UsageError where there is none."""
+    one last on this machine. Raises UsageError where there is none, and HistoryError where it has
+    a newer format."""
     if given is not None or config.history is not None:
         root = given or Path(config.history.path if config.history else "")
     else:
@@ -290,6 +417,7 @@ def history_root(config: Config, given: Path | None = None) -> Path:
         root = Path(note.path)
     if not root.is_dir():
         raise UsageError(f"{root}: no such folder; expected the path of a [history] table")
+    Archive(root).check_version()
     return root
 
 
@@ -304,33 +432,45 @@ def _leave_note(config: Config, found: HistoryNote) -> None:
             (default / _NOTE).write_bytes(msgspec.json.encode(found))
 
 
-def open_history(config: Config) -> LiveHistory | None:
-    """Returns what remembers for a node with *config*; None where nothing is to be kept.
+def retention_settings(config: Config) -> RetentionSettings:
+    """Returns the periods and the ``free`` rule of *config*, which has a ``[history]`` table."""
+    assert config.history is not None
+    keep_ns = {name: camera.keep and int(camera.keep) for name, camera in config.cameras.items()}
+    results = config.history.results
+    return RetentionSettings(keep_ns, results and int(results), parse_space(config.history.free))
 
-    Notes the folder for :func:`history_root`. Raises ConfigError where it cannot be written."""
+
+def _note_of(config: Config) -> HistoryNote:
+    assert config.history is not None
+    cluster = config.cluster
+    return HistoryNote(
+        str(Path(config.history.path).absolute()),
+        [app.app for app in config.apps.values()],
+        "" if cluster is None else str(Path(cluster.bundle).absolute()),
+        "" if cluster is None else cluster.listen,
+        [name for name, camera in config.cameras.items() if camera.frames == "cluster"],
+        owner_id(state_directory(config.node)),
+    )
+
+
+def open_history(config: Config) -> LiveHistory | None:
+    """Returns the history of a node with *config*; None without a ``[history]`` table.
+
+    Notes the folder for :func:`history_root`. Raises ConfigError where it cannot be written, or has
+    a newer format."""
     if config.history is None:
         return None
     try:
-        Path(config.history.path).mkdir(parents=True, exist_ok=True, mode=0o700)
-        apps = [app.app for app in config.apps.values()]
-        cluster = config.cluster
-        found = HistoryNote(
-            str(Path(config.history.path).absolute()),
-            apps,
-            "" if cluster is None else str(Path(cluster.bundle).absolute()),
-            "" if cluster is None else cluster.listen,
-            [name for name, camera in config.cameras.items() if camera.frames == "cluster"],
-        )
-        _leave_note(config, found)
+        with ExitStack() as undo:
+            history = LiveHistory(Path(config.history.path), *retention_settings(config), config)
+            undo.callback(history.close)
+            history.open()
+            _leave_note(config, _note_of(config))
+            undo.pop_all()
+    except HistoryError as error:
+        raise ConfigError(f"history.path: {error}") from None
     except OSError as error:
         raise ConfigError(
             f"history.path: {error.filename}: {error.strerror}; name a folder that can be written"
         ) from None
-    keep_ns = {name: int(c.keep) for name, c in config.cameras.items() if c.keep is not None}
-    return LiveHistory(
-        Path(config.history.path),
-        keep_ns,
-        int(config.history.results or _RESULTS_NS),
-        float(config.history.free.rstrip("%")) / 100,
-        config,
-    )
+    return history

@@ -5,9 +5,9 @@ Only what is missing is inferred, and only video that somebody has to look at is
 
 from __future__ import annotations
 
-import os
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.recording_reader import frame_of, read_selection
+from edgesdk.capture.recording_reader import VIDEO_FOLDER, frame_of, read_selection
 from edgesdk.config import Config
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application
@@ -62,14 +62,18 @@ def node_of_the_past(
             listed = ", ".join(known) or "none"
             raise UsageError(f"nothing is kept of a camera {camera!r}; cameras there: {listed}")
     chosen = list(cameras or known)
+    archive.check_version(chosen)
     spans = {camera: archive.bounds(camera, start_ns, end_ns) for camera in chosen}
     there = [camera for camera, (start, end) in spans.items() if start < end]
     if not there:
         raise UsageError(f"{archive.root}: no picture of that time is kept")
-    files = {camera: archive.root / camera / f".selection-{os.getpid()}" for camera in there}
-    history = PastHistory(archive.root)
-    try:
-        for file in files.values():
+    # Not in the archive: it may be read-only, and other runs may be reading it.
+    scratch = tempfile.TemporaryDirectory(prefix="edgesdk-selection-")
+    with scratch as folder, closing(PastHistory(archive.root)) as history:
+        files = {camera: Path(folder, camera, "selection") for camera in there}
+        for camera, file in files.items():
+            file.parent.mkdir()
+            file.with_name(VIDEO_FOLDER).symlink_to((archive.root / camera).absolute())
             file.touch()
         uris = {camera: f"recording:{file}" for camera, file in files.items()}
         node = Node(apps, uris, config=config, out=out, history=history)
@@ -88,9 +92,6 @@ def node_of_the_past(
             history.rows[camera] = rows
             history.work[camera] = np.cumsum(1 + _DECODED * rows["decode"].astype(np.int64))
         yield node
-    finally:
-        for file in files.values():
-            file.unlink(missing_ok=True)
 
 
 def share_done(node: Node) -> float:
@@ -110,7 +111,7 @@ class _GateNotStored(Exception):
 class _Gates:
     """Answers for a camera's gates, as the pipeline asks. Without a *stored* decision a frame
     passes, and :attr:`asked` says that it has to be looked at; *all_stored*: that raises.
-    :attr:`decided`: there was one."""
+    :attr:`decided`: a live run stored one."""
 
     def __init__(self, stored: ValueReader | None, *, all_stored: bool) -> None:
         self._stored, self._all_stored = stored, all_stored
@@ -123,7 +124,8 @@ class _Gates:
         if found is None and self._all_stored:
             raise _GateNotStored
         self.asked = self.asked or found is None
-        self.decided = self.decided or found is not None
+        if found is not None and self._stored is not None and not self.decided:
+            self.decided = not self._stored.is_replayed(operator, frame, info.capture_utc_ns)
         return found is not False
 
 
@@ -155,7 +157,8 @@ class _Selection:
         at the pixels. Returns the gates whose decisions are stored for all of them.
 
         A gate that did not see all of the frames looks at all of them again: what it decides
-        depends on those before.
+        depends on those before. Unless the run is *complete*, the last seconds of a live run that
+        was killed are no reason for that.
         """
         graph = StageGraph(self._plan, self._camera)
         gates = frozenset(s.planned.id for s in graph.stages.values() if s.planned.kind == "gate")
@@ -213,23 +216,30 @@ class _Selection:
                 for stage in active.stages
             )
             undecided[number], decided[number] = gates.asked, gates.decided
-            seen[number] = any(known.values())
-            missed[number] = bool(known) and not seen[number]
+            missed[number] = bool(known) and not any(known.values())
+            # Another run over the recordings may sample them otherwise, or not have ended yet.
+            seen[number] = any(
+                has
+                and not values.is_replayed(graph.stages[i].planned.id, frame, info.capture_utc_ns)
+                for i, has in known.items()
+            )
         if all_stored and not self._complete and not self._quick:
-            at = rows["utc_ns"]
-            left_out = np.where(undecided, _among(decided, at), missed & _among(seen, at)) & needed
-            if (undecided & ~left_out).any():
+            # Incarnations are moved apart: a restarted node says nothing of the time before.
+            rank = np.unique(rows["incarnation"], return_inverse=True)[1]
+            at = rows["utc_ns"] + rank * _SOON_NS
+            by_gates, by_models = _gaps(decided, at), _gaps(seen, at)
+            lost = np.where(undecided, by_gates, np.where(missed, by_models, _SOON_NS))
+            left_out = (lost.max(axis=0) < _SOON_NS) & needed
+            if (undecided & (by_gates.min(axis=0) >= _SOON_NS)).any():
                 raise _GateNotStored
             self.left_out += int(left_out.sum())
             needed &= ~left_out
         return rows[needed]
 
 
-def _among(seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.bool_]:
-    """Tells of each picture whether others were *seen* soon before and soon after it."""
+def _gaps(seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Returns, in two rows, each frame's time since the last one that was *seen*, and to the
+    next."""
     times = np.r_[-_SOON_NS, np.sort(utc_ns[seen]), 1 << 62]
     after = np.searchsorted(times[1:-1], utc_ns) + 1
-    found: NDArray[np.bool_] = (
-        np.maximum(utc_ns - times[after - 1], times[after] - utc_ns) < _SOON_NS
-    )
-    return found
+    return np.stack([utc_ns - times[after - 1], times[after] - utc_ns])

@@ -177,6 +177,13 @@ class ResultTables:
         self._database.execute(f'CREATE VIEW "{name}" AS {" UNION ALL BY NAME ".join(parts)}')
 
 
+def lacks_results(reason: str) -> bool:
+    """Returns whether a node that refused a query for *reason* has nothing to add to the answer: it
+    stores no results, or none of that application. Nodes of every release say so in these words."""
+    known = "keeps no results|no results are stored yet|Catalog Error: Table with name"
+    return re.search(known, reason) is not None
+
+
 def combined(answers: Mapping[str, QueryResult], sql: str = "SELECT * FROM rows") -> QueryResult:
     """Returns the answer to *sql* over what several nodes answered, by name: the table ``rows``,
     with the column ``node`` before theirs. Raises UsageError."""
@@ -218,12 +225,18 @@ def pack_hour(folder: Path) -> int:
     Each is written aside and renamed, so that a killed process leaves the results as they were; its
     name tells which columns it has: ``people.5b20a39a.parquet``.
     """
+    from edgesdk.capture.recording_files import locked_folder
+    from edgesdk.history.hour_files import is_results_file
+
+    with locked_folder(folder):
+        files = [file for file in sorted(folder.glob("*.jsonl")) if is_results_file(file)]
+        _pack(files)
+    return len(files)
+
+
+def _pack(files: Sequence[Path]) -> None:
     database = _connect()
-    packed = 0
-    for file in sorted(folder.glob("*.jsonl")):
-        if not file.stat().st_size:
-            file.unlink()
-            continue
+    for file in files:
         columns = repr(sorted(_outputs(file.stem, [file]).items())).encode()
         digest = hashlib.sha256(columns).hexdigest()[:8]
         aside = file.with_suffix(".packing")
@@ -237,18 +250,21 @@ def pack_hour(folder: Path) -> int:
         )
         aside.replace(target)
         file.unlink()
-        packed += 1
-    return packed
 
 
-def forget_packed(file: Path, start_ns: int, end_ns: int) -> int:
-    """Deletes the results of the span from a packed *file*; returns how many there were."""
+def forget_packed(file: Path, start_ns: int, end_ns: int, *, dry_run: bool = False) -> int:
+    """Deletes the results of the span from a packed *file*, unless it is a *dry_run*; returns how
+    many there were."""
     database = _connect()
     source = f"FROM read_parquet({_quoted(str(file))})"
     inside = f"epoch_us(time) * 1000 >= {start_ns} AND epoch_us(time) * 1000 < {end_ns}"
-    found = database.execute(f"SELECT count(*) {source} WHERE {inside}").fetchone()
-    count = int(found[0]) if found else 0
-    if count:
+    found = database.execute(f"SELECT count(*) FILTER ({inside}), count(*) {source}").fetchone()
+    count, total = map(int, found or (0, 0))
+    if dry_run or not count:
+        return count
+    if count == total:
+        file.unlink()
+    else:
         aside = file.with_suffix(".packing")
         database.execute(
             f"COPY (SELECT * {source} WHERE NOT ({inside})) TO {_quoted(str(aside))} "
@@ -256,6 +272,14 @@ def forget_packed(file: Path, start_ns: int, end_ns: int) -> int:
         )
         aside.replace(file)
     return count
+
+
+def packed_frames(file: Path) -> Iterator[tuple[tuple[int, int], int]]:
+    """Yields incarnation and sequence of each result in a packed *file*, with its capture time."""
+    columns = "incarnation, sequence, epoch_us(time) * 1000"
+    rows = _connect().execute(f"SELECT {columns} FROM read_parquet({_quoted(str(file))})")
+    for incarnation, sequence, utc_ns in rows.fetchall():
+        yield (incarnation, sequence), utc_ns
 
 
 class _Question(msgspec.Struct):
@@ -323,7 +347,8 @@ def main() -> None:
     """Packs the hours whose folders the command line names; without one, answers the question on
     standard input."""
     for folder in sys.argv[1:]:
-        pack_hour(Path(folder))
+        with suppress(FileNotFoundError):  # retention was quicker
+            pack_hour(Path(folder))
     if not sys.argv[1:]:
         question = msgspec.json.decode(sys.stdin.buffer.read(), type=_Question)
         encoder = msgspec.json.Encoder(enc_hook=str, decimal_format="number")

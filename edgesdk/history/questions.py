@@ -7,8 +7,9 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.errors import UsageError, WireError
+from edgesdk.errors import HistoryError, UsageError, WireError
 from edgesdk.history.archive import Archive
+from edgesdk.history.forgetting import Erasure, folders_of, forget_span, log_erasure
 from edgesdk.history.query import ask
 
 
@@ -19,11 +20,15 @@ class QueryRequest(msgspec.Struct, frozen=True):
 
 
 class ForgetRequest(msgspec.Struct, frozen=True):
-    """Has all deleted that is kept of *camera* from *start_ns* up to *end_ns*."""
+    """Has all deleted that is kept of *camera* from *start_ns* up to *end_ns*.
+
+    *details*: answer with an Erasure; release 9540f5f asks for, and gives, two counts.
+    """
 
     camera: str
     start_ns: int
     end_ns: int
+    details: bool = False
 
 
 def answer_query(root: str | None, body: Any) -> Any:
@@ -32,17 +37,26 @@ def answer_query(root: str | None, body: Any) -> Any:
     sql = _read(body, QueryRequest).sql
     if root is None:
         raise UsageError("this node keeps no results")
-    return msgspec.to_builtins(ask(Archive(Path(root)).results(), sql))
+    archive = Archive(Path(root))
+    archive.check_version()
+    return msgspec.to_builtins(ask(archive.results(), sql))
 
 
-def answer_forget(root: str | None, body: Any) -> Any:
-    """Does what a ForgetRequest says; returns how many pictures and results are gone. Raises
-    WireError."""
+def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
+    """Does what a ForgetRequest says, or in a *dry_run* only counts. Raises WireError,
+    HistoryError and UsageError."""
     request = _read(body, ForgetRequest)
-    archive = None if root is None else Archive(Path(root))
-    if archive is None or request.camera not in archive.cameras():
-        return [0, 0]
-    return list(archive.forget(request.camera, request.start_ns, request.end_ns))
+    erasure = Erasure()
+    if root is not None:
+        archive, span = Archive(Path(root)), (request.start_ns, request.end_ns)
+        try:
+            folders = list(folders_of(archive, request.camera))
+            erasure = forget_span(archive, folders, *span, dry_run=dry_run)
+        except OSError as error:
+            raise HistoryError(str(error)) from None
+        if erasure and not dry_run:
+            log_erasure(request.camera, erasure)
+    return msgspec.to_builtins(erasure) if request.details else [erasure.frames, erasure.results]
 
 
 def _read(body: Any, kind: type[Any]) -> Any:

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 
 import msgspec
 
-from edgesdk.capture.recorder import hour_folder
+from edgesdk.capture.recording_files import hour_folder, locked_folder
+from edgesdk.errors import HistoryError, SinkError
 from edgesdk.records import ResultRecord, encode, map_pictures
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 
-_OPEN_FILES = 32
-
 
 class HistorySink(Sink):
     """Appends each record to ``CAMERA/2026-12-17/15/APPLICATION.jsonl`` under *root*, by the hour
-    in which its frame was captured."""
+    in which its frame was captured. *folder_of* returns a camera's folder, and may wait."""
 
-    def __init__(self, root: Path) -> None:
-        super().__init__("history", _HourFiles(root), Outbox(OutboxLimits()))
+    def __init__(self, root: Path, folder_of: Callable[[str], Path]) -> None:
+        super().__init__("history", _HourFiles(root, folder_of), Outbox(OutboxLimits()))
 
 
 class _HourFiles(RecordWriter):
@@ -30,15 +30,13 @@ class _HourFiles(RecordWriter):
     batch_records = LineFile.batch_records
     longest_pause_s = LineFile.longest_pause_s
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, folder_of: Callable[[str], Path]) -> None:
         self.target = str(root)
-        self._root = root
-        self._files: dict[str, LineFile] = {}
+        self._folder_of = folder_of
 
     def route(self, record: Record) -> str:
         assert isinstance(record, ResultRecord)
-        folder = hour_folder(self._root / record.camera, record.captured.utc_ns)
-        return str(folder / f"{record.app}.jsonl")
+        return str(hour_folder(Path(record.camera), record.captured.utc_ns) / f"{record.app}.jsonl")
 
     def encode(self, record: Record) -> bytes:
         """Leaves pictures out: they are made again from the video, which takes less room."""
@@ -52,26 +50,24 @@ class _HourFiles(RecordWriter):
         by_file: dict[str, list[OutboxEntry]] = {}
         for entry in entries:
             by_file.setdefault(entry.route, []).append(entry)
-        done: list[int] = []
-        for path, lines in by_file.items():
-            done += self._file(path).deliver(lines).done
-        return DeliveryReport(done=done)
+        report = DeliveryReport()
+        for route, lines in by_file.items():
+            try:
+                report.done += self._append(route, lines)
+            except WriterUnavailable as away:  # noqa: PERF203
+                report.away = away
+        return report
 
-    def close(self) -> None:
-        for file in self._files.values():
-            file.close()
-        self._files.clear()
-
-    def _file(self, path: str) -> LineFile:
-        if path not in self._files:
-            if len(self._files) >= _OPEN_FILES:
-                self.close()
-            self._files[path] = LineFile(Path(path))
-        try:  # its hour may have been forgotten meanwhile
-            Path(path).parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        except OSError as error:
-            raise WriterUnavailable(f"cannot write {path}: {error.strerror}") from None
-        return self._files[path]
+    def _append(self, route: str, lines: Sequence[OutboxEntry]) -> list[int]:
+        """Holds no file open in between: retention may delete it, and expects its room back."""
+        camera, _, name = route.partition("/")
+        try:
+            path = self._folder_of(camera) / name
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            with locked_folder(path.parent), closing(LineFile(path, sync=False)) as file:
+                return file.deliver(lines).done
+        except (OSError, HistoryError, SinkError) as error:
+            raise WriterUnavailable(f"cannot write {route}: {error}") from None
 
 
 def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | None] | None:

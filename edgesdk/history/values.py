@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import queue
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,14 +23,21 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.recorder import hour_folder
-from edgesdk.errors import WireError
+from edgesdk.capture.recording_files import hour_folder, locked_folder
+from edgesdk.errors import HistoryError, WireError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.records import Provenance
+from edgesdk.stores import check_version
 
 log = logging.getLogger(__name__)
 
 VALUES_FILE = "values.sqlite"
+VALUES_VERSION = 1
+FrameKey = tuple[int, int]
+"""A frame's incarnation and sequence."""
+
+# Files of release 9540f5f lack the last two tables, and that release ignores them. ``replayed``
+# lists what runs over recordings have added.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS executions(
     id INTEGER PRIMARY KEY, provenance BLOB NOT NULL UNIQUE);
@@ -38,6 +47,12 @@ CREATE TABLE IF NOT EXISTS vals(
 CREATE TABLE IF NOT EXISTS gates(
     operator TEXT, incarnation INTEGER, sequence INTEGER, passed INTEGER,
     PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS frame_times(
+    incarnation INTEGER, sequence INTEGER, utc_ns INTEGER,
+    PRIMARY KEY(incarnation, sequence)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS replayed(
+    operator TEXT, incarnation INTEGER, sequence INTEGER,
+    PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
 """
 # Of values that wait to be written; beyond it new ones are not kept, and counted.
 _WAITING = 20_000
@@ -46,7 +61,7 @@ _FRAMES = """
 SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
 """
 _HOUR_NS = 3600 * 1_000_000_000
-_TEND_SECONDS = 10.0
+_TELL_SECONDS = 60.0
 
 
 class StoredValue(NamedTuple):
@@ -71,22 +86,17 @@ class KeptValue(NamedTuple):
 class ValueWriter:
     """Writes values behind the pipelines' back, on a thread of its own: keeping never waits.
 
-    *root* is the history's folder. *tend* is called between two batches, about every ten seconds of
-    *clock* (``time.monotonic``).
-    A disk that refuses costs values and no frame: they are counted in ``lost``, and said once.
+    *folder_of* returns a camera's folder. *live* is False in a run over recordings. A disk that
+    fails or hangs costs values and no frame: they are counted in ``lost``, and logged.
     """
 
-    def __init__(
-        self,
-        root: Path,
-        tend: Callable[[], None] = lambda: None,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, folder_of: Callable[[str], Path], *, live: bool = True) -> None:
         self.lost = 0
-        self._root = root
-        self._tend, self._clock = tend, clock
+        self._folder_of, self._live = folder_of, live
         self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
-        self._told = False
+        self._writing = 0
+        self._tell_at = 0.0
+        self._closed = False
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
         self._thread.start()
 
@@ -110,33 +120,41 @@ class ValueWriter:
         self._put(camera, operator, info, None)
 
     def close(self, timeout: float = 1.0) -> None:
-        """Writes what waits, and ends. Idempotent."""
+        """Writes what waits, for *timeout* seconds at most, and ends. Idempotent."""
+        if self._closed:
+            return
+        self._closed, until = True, time.monotonic() + timeout
         with contextlib.suppress(queue.Full):
             self._queue.put(None, timeout=timeout)
-        self._thread.join(timeout)
+        self._thread.join(max(0.0, until - time.monotonic()))
+        if self._thread.is_alive():
+            self._tell_at = 0.0
+            self._lose(self._writing + max(0, self._queue.qsize() - 1), "the disk is too slow")
 
     def _put(self, camera: str, operator: str, info: FrameInfo, content: Any) -> None:
         frame = info.capture_utc_ns, info.incarnation, info.sequence
         try:
             self._queue.put_nowait(KeptValue(camera, *frame, operator, content))
         except queue.Full:
-            self.lost += 1
+            self._lose(1, "the disk is too slow")
+
+    def _lose(self, count: int, reason: object) -> None:
+        self.lost += count
+        if count and time.monotonic() >= self._tell_at:
+            self._tell_at = time.monotonic() + _TELL_SECONDS
+            log.warning("%d model outputs were not stored so far: %s", self.lost, reason)
 
     def _run(self) -> None:
-        tended = self._clock()
-        while True:
+        ended = False
+        while not ended:
             entries, ended = self._gathered()
-            by_hour: dict[Path, list[KeptValue]] = {}
+            self._writing = len(entries)
+            by_hour: dict[tuple[str, int], list[KeptValue]] = {}
             for entry in entries:
-                folder = hour_folder(self._root / entry.camera, entry.utc_ns)
-                by_hour.setdefault(folder, []).append(entry)
-            for folder, found in by_hour.items():
-                self._write(folder, found)
-            if ended:
-                return
-            if self._clock() - tended > _TEND_SECONDS:
-                tended = self._clock()
-                self._tend()
+                by_hour.setdefault((entry.camera, entry.utc_ns // _HOUR_NS), []).append(entry)
+            for found in by_hour.values():
+                self._write(found)
+            self._writing = 0
 
     def _gathered(self) -> tuple[list[KeptValue], bool]:
         """Returns what came in half a second, and whether that was the last."""
@@ -152,51 +170,130 @@ class ValueWriter:
             entries.append(entry)
         return entries, False
 
-    def _write(self, folder: Path, entries: Sequence[KeptValue]) -> None:
+    def _write(self, entries: Sequence[KeptValue]) -> None:
         try:
-            self.lost += write_values(folder, entries)
-        except (OSError, sqlite3.Error) as error:
-            self.lost += len(entries)
-            if not self._told:
-                self._told = True
-                log.warning("history: %d values were not kept: %s", len(entries), error)
-        else:
-            self._told = False
+            folder = hour_folder(self._folder_of(entries[0].camera), entries[0].utc_ns)
+            self.lost += write_values(folder, entries, live=self._live)
+        except (OSError, sqlite3.Error, HistoryError) as error:
+            self._lose(len(entries), error)
 
 
-def write_values(folder: Path, entries: Sequence[KeptValue]) -> int:
+def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = True) -> int:
     """Writes *entries* of one camera to the hour in *folder*; returns how many have no form in
-    which they can be kept. Raises OSError and sqlite3.Error."""
-    from edgesdk.models.wire import pack_values  # with OpenCV, which a query does without
-
+    which they can be stored. *live*: see :class:`ValueWriter`. Raises OSError, sqlite3.Error, and
+    HistoryError where the file has a newer format."""
     lost = 0
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with contextlib.closing(sqlite3.connect(folder / VALUES_FILE, timeout=5)) as database:
+    with locked_folder(folder), _writing(folder / VALUES_FILE) as database, database:
+        frames = {(entry.incarnation, entry.sequence, entry.utc_ns) for entry in entries}
+        database.executemany("INSERT OR IGNORE INTO frame_times VALUES(?,?,?)", frames)
+        for entry in entries:
+            key = entry.operator, entry.incarnation, entry.sequence
+            try:
+                if _store(database, key, entry) and not live:
+                    database.execute("INSERT OR IGNORE INTO replayed VALUES(?,?,?)", key)
+            except WireError:
+                lost += 1
+    return lost
+
+
+def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptValue) -> bool:
+    """Writes one entry; returns whether it was added. Raises WireError."""
+    from edgesdk.models.wire import pack_values  # with OpenCV, which a query does without
+
+    if entry.content is None:
+        database.execute("DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?", key)
+        return False
+    if isinstance(entry.content, bool):
+        # What it decided live stands: begun elsewhere it may decide otherwise.
+        sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
+        return database.execute(sql, (*key, entry.content)).rowcount > 0
+    values, made_by = entry.content
+    data = values if isinstance(values, bytes) else pack_values(values)
+    numbers = ",".join(str(_execution(database, one)) for one in made_by)
+    database.execute("INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)", (*key, numbers, data))
+    return True
+
+
+@contextlib.contextmanager
+def _writing(file: Path) -> Iterator[sqlite3.Connection]:
+    with contextlib.closing(sqlite3.connect(file, timeout=10)) as database:
+        marked = _version(database, file)
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("PRAGMA synchronous=NORMAL")
-        database.executescript(_SCHEMA)
-        with database:
-            for entry in entries:
-                key = entry.operator, entry.incarnation, entry.sequence
-                if isinstance(entry.content, bool):
-                    # What it decided live stands: begun elsewhere it may decide otherwise.
-                    sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
-                    database.execute(sql, (*key, entry.content))
-                    continue
-                if entry.content is None:
-                    sql = "DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
-                    database.execute(sql, key)
-                    continue
-                values, made_by = entry.content
-                try:
-                    data = values if isinstance(values, bytes) else pack_values(values)
-                except WireError:
-                    lost += 1
-                    continue
-                numbers = ",".join(str(_execution(database, one)) for one in made_by)
-                sql = "INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)"
-                database.execute(sql, (*key, numbers, data))
-    return lost
+        if not marked:
+            database.executescript(f"BEGIN;{_SCHEMA}PRAGMA user_version={VALUES_VERSION};COMMIT;")
+        yield database
+
+
+def _open_to_read(file: Path, *, locked: bool = False) -> sqlite3.Connection:
+    """Opens *file*, also on a read-only disk. *locked*: nobody writes meanwhile. Raises
+    sqlite3.Error, and HistoryError where it has a newer format."""
+    # Otherwise SQLite creates its side files first, and fails where it cannot.
+    alone = (locked or not os.access(file.parent, os.W_OK)) and not os.path.exists(f"{file}-wal")
+    uri = f"{file.absolute().as_uri()}?mode=ro&immutable={int(alone)}"
+    database = sqlite3.connect(uri, uri=True, check_same_thread=False)
+    try:
+        _version(database, file)
+    except BaseException:
+        database.close()
+        raise
+    return database
+
+
+def _version(database: sqlite3.Connection, file: Path) -> int:
+    """Returns the format version, 0 if unmarked. Raises HistoryError for a newer one."""
+    found = int(database.execute("PRAGMA user_version").fetchone()[0])
+    check_version(file, found, VALUES_VERSION, HistoryError)
+    return found
+
+
+def _tables(database: sqlite3.Connection) -> set[str]:
+    return {name for (name,) in database.execute("SELECT name FROM sqlite_master")}
+
+
+def is_value_store(file: Path) -> bool:
+    """Returns whether edgesdk wrote *file*, in a folder that the caller has locked. Raises
+    HistoryError where it has a newer format, or cannot be read now."""
+    try:
+        with contextlib.closing(_open_to_read(file, locked=True)) as database:
+            tables = _tables(database)
+    except sqlite3.OperationalError as error:
+        raise HistoryError(f"{file} cannot be read: {error}") from None
+    except sqlite3.DatabaseError as error:
+        return "malformed" in str(error)  # damaged, as opposed to "not a database"
+    return not tables or {"vals", "executions"} <= tables
+
+
+def stored_frames(file: Path) -> tuple[dict[FrameKey, int], dict[FrameKey, int]]:
+    """Returns how many values and gate decisions each frame has in *file*, and the capture times
+    that it knows. The caller has locked the folder. Raises sqlite3.Error and HistoryError."""
+    counts: Counter[FrameKey] = Counter()
+    with contextlib.closing(_open_to_read(file, locked=True)) as database:
+        tables = _tables(database)
+        for table in tables & {"vals", "gates"}:
+            counts.update(database.execute(f"SELECT incarnation, sequence FROM {table}"))  # noqa: S608
+        rows = database.execute("SELECT * FROM frame_times") if "frame_times" in tables else ()
+        return counts, {(incarnation, sequence): at for incarnation, sequence, at in rows}
+
+
+def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
+    """Deletes and overwrites all that *file* has of *frames*. Raises HistoryError."""
+    try:
+        with _writing(file) as database:
+            database.executescript(
+                "PRAGMA secure_delete=ON; PRAGMA temp_store=MEMORY;"
+                "CREATE TEMP TABLE gone(incarnation INTEGER, sequence INTEGER)"
+            )
+            with database:
+                database.executemany("INSERT INTO gone VALUES(?,?)", frames)
+                for table in ("vals", "gates", "frame_times", "replayed"):
+                    where = "(incarnation, sequence) IN (SELECT * FROM gone)"
+                    database.execute(f"DELETE FROM {table} WHERE {where}")  # noqa: S608
+            database.execute("VACUUM")  # pages that were freed before hold old copies
+            database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    except sqlite3.Error as error:
+        raise HistoryError(f"{file}: model outputs were not deleted: {error}") from None
 
 
 def _execution(database: sqlite3.Connection, provenance: Provenance) -> int:
@@ -209,21 +306,23 @@ def _execution(database: sqlite3.Connection, provenance: Provenance) -> int:
 def last_incarnation(file: Path) -> int:
     """Returns the highest incarnation in a file of values; 0 where it has none."""
     try:
-        with contextlib.closing(
-            sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)
-        ) as d:
-            found = d.execute("SELECT max(incarnation) FROM vals").fetchone()
+        with contextlib.closing(_open_to_read(file)) as database:
+            found = database.execute("SELECT max(incarnation) FROM vals").fetchone()
             return int(found[0] or 0)
-    except sqlite3.Error:
+    except (sqlite3.Error, HistoryError):
         return 0
 
 
 class ValueReader:
-    """Reads the values of one camera. For one thread; what is damaged counts as not there."""
+    """Reads the values of one camera. For one thread; what is damaged counts as not there.
+
+    Its methods raise HistoryError where a file has a newer format.
+    """
 
     def __init__(self, camera: Path) -> None:
         self._camera = camera
         self._hours: dict[Path, sqlite3.Connection | None] = {}
+        self._tables: dict[Path, set[str]] = {}
         self._provenance: dict[tuple[Path, str], Provenance] = {}
 
     def value(
@@ -252,6 +351,14 @@ class ValueReader:
         """Returns whether a value of *operator* is stored for *frame*."""
         sql = "SELECT 1 FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
         return self._one(hour_folder(self._camera, utc_ns), sql, (operator, *frame)) is not None
+
+    def is_replayed(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
+        """Returns whether a run over recordings stored this value or decision, not a live one."""
+        folder = hour_folder(self._camera, utc_ns)
+        if self._open(folder) is None or "replayed" not in self._tables[folder]:
+            return False
+        sql = "SELECT 1 FROM replayed WHERE operator=? AND incarnation=? AND sequence=?"
+        return self._one(folder, sql, (operator, *frame)) is not None
 
     def known(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
         """Tells of each of *rows* (SELECTED_ROW) whether any value or gate's decision is stored."""
@@ -286,9 +393,13 @@ class ValueReader:
             file = folder / VALUES_FILE
             self._hours[folder] = None
             if file.exists():
-                self._hours[folder] = sqlite3.connect(
-                    f"{file.absolute().as_uri()}?mode=ro", uri=True, check_same_thread=False
-                )
+                try:
+                    database = _open_to_read(file)
+                    # A run beside this one may just have created it.
+                    tables = self._tables[folder] = _tables(database)
+                    self._hours[folder] = database if "gates" in tables else None
+                except sqlite3.Error as error:
+                    log.warning("history: %s cannot be read: %s", file, error)
         return self._hours[folder]
 
     def _one(self, folder: Path, sql: str, key: tuple[Any, ...]) -> Any:

@@ -11,7 +11,7 @@ from typing import IO, Annotated, Any, Literal
 
 import msgspec
 
-from edgesdk.capture.recorder import hour_folder
+from edgesdk.capture.recording_files import hour_folder, locked_folder
 from edgesdk.errors import CaptureError
 
 VERDICTS_FILE = "verdicts"
@@ -40,7 +40,7 @@ def keep_verdict(root: Path, verdict: Verdict) -> None:
     """Appends *verdict* to those of its hour; a later one on the same box counts. Raises
     OSError."""
     folder = hour_folder(root / verdict.camera, verdict.utc_ns)
-    with (folder / VERDICTS_FILE).open("ab") as file:
+    with locked_folder(folder), (folder / VERDICTS_FILE).open("ab") as file:
         file.write(msgspec.json.encode(verdict) + b"\n")
 
 

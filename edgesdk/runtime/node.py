@@ -498,7 +498,7 @@ class Node(DeprecatedNodeMembers):
     def _sweep(self, now_ns: int) -> None:
         """Acknowledges records that have arrived, and looks whether all is done."""
         self.result_store.acknowledge()
-        if all(feed.ended for feed in self.feeds.values()):
+        if self.pipeline_manager.ended:
             self._finished.set()
         self.ladder_control.poll(now_ns)
         self.pipeline_manager.identities.poll(now_ns)

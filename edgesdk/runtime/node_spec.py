@@ -51,7 +51,8 @@ def cache_directory(config: NodeConfig) -> Path:
 class Changes(msgspec.Struct, frozen=True, kw_only=True):
     """Lists what a reload changed: names of cameras, applications and models (cards), sorted.
 
-    Cameras are those that an application runs on. What is in no list went on undisturbed.
+    Cameras are those that an application runs on, or that are recorded. What is in no list went on
+    undisturbed. *settings_changed*: keys that now have another value, such as ``history.free``.
     *cameras_moved*: those of the changed ones that were opened anew, as another incarnation.
     *restart_needed*: what the file says otherwise than the one that this process began with, and
     goes on without, such as ``node.threads``.
@@ -68,6 +69,7 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
     models_loaded: list[str] = []
     models_unloaded: list[str] = []
     restart_needed: list[str] = []
+    settings_changed: list[str] = []
 
     def __bool__(self) -> bool:
         return any(getattr(self, field) for field in self.__struct_fields__ if field != "schema")
@@ -101,7 +103,8 @@ def _applications(
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
     wanted += [(_configured(name, entry), entry.cameras) for name, entry in config.apps.items()]
-    if not wanted and not standing:
+    may_idle = standing or bool(_recorded(config))
+    if not wanted and not may_idle:
         raise UsageError("no application: name one, such as people.py:people")
     found = []
     for app, named in wanted:
@@ -110,9 +113,14 @@ def _applications(
             wants = ", ".join(app.cameras or ())
             raise UsageError(f"application {app.name!r} wants cameras {wants}; there are {here}")
         found.append(ApplicationCameras(app, tuple(its)))
-    if not standing and not any(one.cameras for one in found):
+    if not may_idle and not any(one.cameras for one in found):
         raise UsageError("no application has a camera: see cameras and where under [apps.NAME]")
     return found
+
+
+def _recorded(config: Config) -> set[str]:
+    """Returns the cameras that *config* records."""
+    return {name for name, c in config.cameras.items() if c.keep and config.history is not None}
 
 
 def _configured(name: str, entry: ApplicationConfig) -> Application[Any]:
@@ -184,10 +192,13 @@ class NodeSpec:
         return {pair: now if pair[1] in moved else then.get(pair, now) for pair in self.pairs}
 
     def moved(self, before: NodeSpec, camera: str) -> bool:
-        """Returns whether *camera* has another source, or another ring, than in *before*."""
+        """Returns whether *camera* has another source, or another ring, than in *before*; or begins
+        or ceases to be recorded."""
         if camera not in before.cameras:
             return True
         was, now = before.cameras[camera], self.cameras[camera]
+        if (was.keep is None) != (now.keep is None) and before.config.history is not None:
+            return True
         return (before.sources[camera], was.slots) != (self.sources[camera], now.slots)
 
 
@@ -223,6 +234,7 @@ def compare(
     once, between *after* and what the node began with."""
     cameras, apps = set(was.cameras), {app for app, _ in was.outputs}
     then, later = set(now.cameras), {app for app, _ in now.outputs}
+    cameras, then = cameras | _recorded(before.config), then | _recorded(after.config)
     terms = {pair: terms_on(was, pair[1])[pair[0]] for pair in was.outputs}
     new_terms = {pair: terms_on(now, pair[1])[pair[0]] for pair in now.outputs}
     pairs = {pair for pair in terms | new_terms if terms.get(pair) != new_terms.get(pair)}
@@ -234,6 +246,7 @@ def compare(
         apps_added=sorted(later - apps),
         apps_removed=sorted(apps - later),
         apps_changed=sorted(apps & later & {app for app, _ in pairs}),
+        settings_changed=_settings_changed(began_with, before.config, after.config),
         restart_needed=_restart_needed(began_with, after.config),
     )
 
@@ -273,8 +286,26 @@ def _restart_needed(before: Config, after: Config) -> list[str]:
         for field in ("name", "threads", "backends", "state", "cache")
         if getattr(before.node, field) != getattr(after.node, field)
     ]
-    return found + [
-        part
-        for part in ("outbox", "cluster", "emulated", "history")
-        if getattr(before, part) != getattr(after, part)
+    found += [
+        p for p in ("outbox", "cluster", "emulated") if getattr(before, p) != getattr(after, p)
+    ]
+    if _history_path(before) != _history_path(after):
+        # The periods of another folder are not applied to this one.
+        keeps = {name: camera.keep for name, camera in before.cameras.items()}
+        changed = (name for name, camera in after.cameras.items() if camera.keep != keeps.get(name))
+        found += ["history", *(f"cameras.{name}.keep" for name in changed)]
+    return found
+
+
+def _history_path(config: Config) -> Path | None:
+    return None if config.history is None else Path(config.history.path)
+
+
+def _settings_changed(began_with: Config, before: Config, after: Config) -> list[str]:
+    if _history_path(began_with) != _history_path(after) or after.history is None:
+        return []
+    return [
+        f"history.{key}"
+        for key in ("results", "free")
+        if getattr(before.history, key, None) != getattr(after.history, key)
     ]

@@ -159,6 +159,7 @@ def _camera_summary(node: Node, camera: str) -> CameraSummary:
         fps=round(told["frames"] / node.seconds, 2) if node.seconds else 0.0,
         incarnations=feed.incarnations if feed else 0,
         codec=status.codec,
+        unrecorded=status.unrecorded,
     )
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Protocol, runtime_checkable
 
-from edgesdk.capture import CameraStatus, CaptureSupervisor
+from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
 from edgesdk.capture.source import Kind
+from edgesdk.config import Config
+from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.camera import CameraFeed, slots_needed
 from edgesdk.runtime.identities import NodeIdentities
@@ -16,7 +21,7 @@ from edgesdk.runtime.ledger import Ledger
 from edgesdk.runtime.model_session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
 from edgesdk.runtime.operator_state import States, restore
-from edgesdk.runtime.pipeline import CameraPipeline
+from edgesdk.runtime.pipeline import CameraPipeline, FrameHistory
 from edgesdk.runtime.pipeline_stages import StageClock, StageGraph
 from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import shm_name
@@ -30,19 +35,36 @@ _LEAVE_NS = 1_500_000_000
 _UNCODED = (Kind.RING, Kind.GST, Kind.SYNTHETIC)
 
 
+@runtime_checkable
+class ReloadableHistory(FrameHistory, Protocol):
+    """A :class:`~edgesdk.runtime.pipeline.FrameHistory` that follows the configuration.
+
+    ``prepare`` may wait for the disk, and returns the folder of each camera that is to be recorded.
+    ``apply`` puts them in force, on the dispatcher. ``wants_retry``: a folder that was unavailable
+    is there now, and a reload would start its recording.
+    """
+
+    @property
+    def wants_retry(self) -> bool: ...
+    def prepare(self, config: Config, cameras: Iterable[str]) -> Mapping[str, str]: ...
+    def apply(self, config: Config, folders: Mapping[str, str]) -> None: ...
+
+
 @dataclass(frozen=True, eq=False)
 class PipelineDiff:
     """Lists the differences between the running pipelines and those that *plan* wants.
 
     *pipelines*, by camera, are new; cameras that are not there go on as they are. Those of *begin*
     are opened, those of *end* closed; a camera that is in both has another source. *replaced* has
-    the pipelines that nothing comes to any more.
+    the pipelines that nothing comes to any more. *recorded* has the folders of the cameras that
+    are recorded.
     """
 
     spec: NodeSpec
     plan: ExecutionPlan
     begin: Sequence[str]
     end: Sequence[str]
+    recorded: Mapping[str, str] = field(default_factory=dict)
     pipelines: dict[str, CameraPipeline] = field(default_factory=dict)
     replaced: list[CameraPipeline] = field(default_factory=list)
 
@@ -79,6 +101,10 @@ class PipelineManager:
         self._standing = standing
         self._running: tuple[NodeSpec, ExecutionPlan] | None = None
         self._copied: frozenset[str] = frozenset()
+        self._recorded: Mapping[str, str] = {}
+        self._copied_as: dict[str, int] = {}  # the incarnation, which no result tells the store
+        self._last_status: dict[str, CameraStatus] = {}
+        self._finishing = False
 
     def prepare(
         self,
@@ -96,11 +122,15 @@ class PipelineManager:
         self._ledger.add(plan.outputs)
         here, running = self.feeds, self._running
         stay = {c for c in here if c in plan.cameras and running and not spec.moved(running[0], c)}
+        recorded = self._folders(spec)
+        # A worker is told at its start whether it records.
+        stay = {c for c in stay if recorded.get(c) == self._recorded.get(c)}
         diff = PipelineDiff(
             spec,
             plan,
             begin=[camera for camera in plan.cameras if camera not in stay],
             end=[camera for camera in here if camera not in stay],
+            recorded=recorded,
         )
         try:
             for camera in plan.cameras:
@@ -135,6 +165,9 @@ class PipelineManager:
         Frames of the cameras in *awaiting* pass unseen until the states of their operators came, or
         until the instant that is given there."""
         until_ns = time.monotonic_ns() + _LEAVE_NS
+        history, self._recorded = self._inference.history, diff.recorded
+        if isinstance(history, ReloadableHistory):
+            history.apply(diff.spec.config, diff.recorded)
         copied = self._to_copy(diff)
         # A camera with another source, or that is not only kept any more, is opened anew.
         again = {name for name in self._copied if name not in copied or self._moved(diff, name)}
@@ -162,7 +195,7 @@ class PipelineManager:
         for camera in diff.begin:
             feeds[camera] = self._begin(diff, camera, awaiting.get(camera, 0))
         for camera in copied - (self._copied - again):
-            self._capture(diff.spec, camera, copy=True)
+            self._copied_as[camera] = self._capture(diff.spec, camera, copy=True) + 1
         self.feeds, self._copied = feeds, copied
         self.polled = (*feeds.values(), *leaving)
 
@@ -195,28 +228,34 @@ class PipelineManager:
         """Starts to capture *camera*; returns the last of its incarnations before."""
         history, before = self._inference.history, self._store.incarnations.get(camera, 0)
         if history is not None:  # what nobody wrote down may still be on disk
-            before = max(before, history.incarnation(camera))
+            before = max(before, history.incarnation(camera), self._copied_as.get(camera, 0))
         self._supervisor.add(
             camera,
             spec.sources[camera],
             ring=shm_name(),
             slots=slots,
-            record="" if history is None else history.record(camera),
+            record=self._recorded.get(camera, ""),
             incarnations_before=before,
             copy=copy,
         )
         return before
 
-    def _to_copy(self, diff: PipelineDiff) -> frozenset[str]:
-        """Returns the cameras that no application looks at, and whose stream is kept."""
+    def _folders(self, spec: NodeSpec) -> Mapping[str, str]:
+        """Returns the folders of the cameras of *spec* that are recorded."""
         history = self._inference.history
+        if isinstance(history, ReloadableHistory):
+            return history.prepare(spec.config, spec.cameras)
+        folders = {} if history is None else {name: history.record(name) for name in spec.cameras}
+        return {name: folder for name, folder in folders.items() if folder}
+
+    def _to_copy(self, diff: PipelineDiff) -> frozenset[str]:
+        """Returns the cameras that are recorded, and that no application analyses."""
         return frozenset(
             name
             for name, source in diff.spec.sources.items()
-            if history is not None
+            if name in diff.recorded
             and name not in diff.plan.cameras
             and source.kind not in _UNCODED
-            and history.record(name)
         )
 
     def _moved(self, diff: PipelineDiff, camera: str) -> bool:
@@ -226,7 +265,21 @@ class PipelineManager:
         """Returns what *camera* does, also where it is only kept. Any thread."""
         if camera in self.feeds:
             return self.feeds[camera].status
-        return self._supervisor.status(camera) if camera in self._copied else CameraStatus()
+        if camera not in self._copied:
+            return CameraStatus()
+        with suppress(UsageError):  # the supervisor has closed
+            self._last_status[camera] = self._supervisor.status(camera)
+        return self._last_status.get(camera, CameraStatus())
+
+    @property
+    def ended(self) -> bool:
+        """Returns whether the analysed cameras have ended; without any, the recorded ones."""
+        if self.feeds or self._finishing:
+            return all(feed.ended for feed in self.feeds.values())
+        return all(
+            status.state is CameraState.ENDED or status.frames >= (self._frames or math.inf)
+            for status in map(self.status, self._copied)
+        )
 
     def settled(self) -> bool:
         """Returns whether all frames of the plans before have ended. Any thread."""
@@ -249,6 +302,9 @@ class PipelineManager:
             self._inference.executor_pool.disconnect(pipeline.ports)
 
     def finish(self) -> None:
+        self._finishing = True
+        for camera in self._copied:
+            self.status(camera)  # for the summary
         for feed in self.feeds.values():
             feed.finish()
 

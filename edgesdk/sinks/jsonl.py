@@ -49,7 +49,8 @@ class LineFile(RecordWriter):
     """Appends records to one file, as whole lines.
 
     Pictures of ``results.jsonl`` are ``results.pictures/CAMERA/TIME-APPLICATION-NAME.jpg``, which
-    their record names as ``file``; each is there before the line that names it.
+    their record names as ``file``; each is there before the line that names it. *sync*:
+    closing waits until the disk has the lines.
     """
 
     kind = "jsonl"
@@ -57,7 +58,8 @@ class LineFile(RecordWriter):
     batch_records = 256
     longest_pause_s = 2.0
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, sync: bool = True) -> None:
+        self._sync = sync
         self.target = str(path)
         self._path = path
         self._file = -1
@@ -112,8 +114,9 @@ class LineFile(RecordWriter):
     def close(self) -> None:
         if self._file < 0:
             return
-        with contextlib.suppress(OSError):
-            os.fsync(self._file)
+        if self._sync:
+            with contextlib.suppress(OSError):
+                os.fsync(self._file)
         os.close(self._file)
         self._file = -1
 

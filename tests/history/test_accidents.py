@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ from edgesdk.core.ring import FrameProperties, PixelFormat
 from edgesdk.errors import CaptureError
 from edgesdk.history.archive import Archive
 from edgesdk.history.pictures import pixels_of
+from tests.history.stored import StoringNode
 from tests.waiting import wait_for
 
 NEVER = 1 << 62
@@ -92,13 +94,14 @@ def test_a_full_disk_costs_the_oldest_video_and_recording_goes_on(
     monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 2.0)
     clock, archive = Clock(monkeypatch), Archive(small_disk)
     recorder = Recorder(small_disk / "door")
+    node = StoringNode(small_disk, small_disk.parent / "state", {"door": NEVER}, free="40%")
     lost = 0
     for sequence in range(1, 401):  # six megabytes
         record(recorder, clock, sequence, size=15_000)
         if sequence % 100 == 0:  # as a node does every ten seconds
             lost = recorder.lost
-            archive.prune(clock.now, {"door": NEVER}, NEVER, free=0.4)
-            assert not archive.is_full(0.3)
+            node.sweep(clock.now)
+            assert shutil.disk_usage(small_disk).free > 600_000
     recorder.close()
     assert 0 < lost < 200
     assert "No space left" in (recorder.error or "No space left")

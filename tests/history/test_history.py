@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +17,18 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
-from edgesdk.capture.recorder import FRAME_ROW, FRAMES_FILE, Recorder, hour_folder, video_name
+from edgesdk.capture.recorder import Recorder, video_name
+from edgesdk.capture.recording_reader import SELECTED_ROW
 from edgesdk.cli.history import why
 from edgesdk.config import ApplicationConfig, CameraConfig, Config
 from edgesdk.core.ring import FrameProperties, PixelFormat
-from edgesdk.errors import UsageError
+from edgesdk.errors import UsageError, WireError
 from edgesdk.history.archive import Archive, parse_moment
 from edgesdk.history.criteria import choose_cameras
 from edgesdk.history.evaluation import evaluate
+from edgesdk.history.fill import FillRequest, _unpack
 from edgesdk.history.foreign import index_recordings
+from edgesdk.history.forgetting import forget_span
 from edgesdk.history.node_history import LiveHistory
 from edgesdk.history.past import node_of_the_past
 from edgesdk.history.query import QueryResult, ResultTables, combined, pack_hour
@@ -222,7 +226,9 @@ def test_a_killed_recording_lacks_one_picture_at_most(
                 recorder.write(packet)
             for frame in frames:
                 place = frame.opaque
-                live[video_name(place.file.file_ms), place.file_us] = frame.to_ndarray(format="bgr24")
+                live[video_name(place.file.file_ms), place.file_us] = frame.to_ndarray(
+                    format="bgr24"
+                )
             threading.Event().wait(0.002)  # or two files would begin in the same millisecond
     # The recorder is not closed: this is what a killed process leaves.
     wait_for(lambda: not recorder.waiting)
@@ -250,39 +256,13 @@ def test_nothing_of_a_forgotten_span_is_left(keep: Keep, cards: Cards, tmp_path:
     records = keep(walkers(cards.cells, 0.5))
     archive = Archive(tmp_path / "past")
     middle = records[len(records) // 2]["captured"]["utc_ns"]
-    archive.forget("door", middle, NEVER)
+    forget_span(archive, ["door"], middle, NEVER)
     gone = [r["id"].encode() for r in records if r["captured"]["utc_ns"] >= middle]
     files = [file.read_bytes() for file in archive.root.rglob("*") if file.is_file()]
     assert not [name for name in gone for data in files if name in data]
     assert len(archive.pictures("door", middle, NEVER)) == 0
-    archive.forget("door", 0, NEVER)
+    forget_span(archive, ["door"], 0, NEVER)
     assert archive.cameras() == []
-
-
-def hour_of(root: Path, camera: str, utc_ns: int) -> Path:
-    folder = hour_folder(root / camera, utc_ns)
-    folder.mkdir(parents=True)
-    (folder / "10-00.000.mp4").write_bytes(b"video")
-    (folder / "people.jsonl").write_text("{}\n")
-    row = np.zeros(1, FRAME_ROW)
-    row["utc_ns"] = utc_ns
-    (folder / FRAMES_FILE).write_bytes(row.tobytes())
-    return folder
-
-
-def test_video_goes_after_its_time_or_when_the_disk_is_full_and_results_stay(
-    tmp_path: Path,
-) -> None:
-    now = 500 * HOUR
-    old, young, present = (hour_of(tmp_path, "door", now - age * HOUR) for age in (30, 5, 0))
-    archive = Archive(tmp_path)
-    archive.prune(now, {"door": 24 * HOUR}, 100 * HOUR, free=0)
-    assert [len(list(f.glob("*.mp4"))) for f in (old, young, present)] == [0, 1, 1]
-    archive.prune(now, {"door": 24 * HOUR}, 100 * HOUR, free=1.0)  # never is all of a disk free
-    assert [len(list(f.glob("*.mp4"))) for f in (young, present)] == [0, 1]
-    assert all((folder / "people.jsonl").exists() for folder in (old, young, present))
-    archive.prune(now, {"door": 24 * HOUR}, 10 * HOUR, free=0)
-    assert not old.exists()
 
 
 def test_sql_counts_results_packed_or_not_and_reads_nothing_else(
@@ -391,6 +371,77 @@ def test_a_node_that_keeps_nothing_loads_nothing_of_it() -> None:
     code = f"import sys, {parts}; print([m for m in sys.modules if 'edgesdk.history' in m])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_after_a_kill_only_the_frames_in_flight_are_computed_again(
+    keep: Keep, cards: Cards, tmp_path: Path
+) -> None:
+    app = walkers(cards.cells, 0.5)
+    keep(app)
+    (values,) = (tmp_path / "past").glob("door/*/*/values.sqlite")
+    with closing(sqlite3.connect(values)) as database, database:
+        # The node had no time for some frames, and had not stored the last ones yet.
+        lost = database.execute("DELETE FROM vals WHERE sequence BETWEEN 10 AND 25").rowcount
+        database.execute("DELETE FROM vals WHERE sequence > 34")
+        in_flight = database.execute("DELETE FROM gates WHERE sequence > 34").rowcount
+    _, inferred = ask(tmp_path / "past", app, complete=False)
+    assert 0 < sum(inferred.values()) <= in_flight < lost
+    assert ask(tmp_path / "past", app, complete=False)[1] == {}
+
+
+def sampled(card: str, fps: float) -> edge.Application[Any]:
+    @edge.app(deadline="5s", name="sampled")
+    def app(camera: edge.Camera) -> object:
+        return camera.sample(fps=fps).detect(card)
+
+    return app
+
+
+def test_runs_over_one_archive_do_not_disturb_each_other(
+    keep: Keep, cards: Cards, tmp_path: Path
+) -> None:
+    keep(sampled(cards.cells, 10))
+    root, outs = tmp_path / "past", {fps: tmp_path / f"{fps}.jsonl" for fps in (1, 5)}
+    for file in root.glob("door/*/*/values.sqlite*"):
+        file.unlink()
+    with ExitStack() as stack:
+        nodes = [
+            stack.enter_context(
+                node_of_the_past(Archive(root), [sampled(cards.cells, fps)], [], 0, NEVER, out=out)
+            )
+            for fps, out in outs.items()
+        ]
+        for node in nodes:
+            stack.enter_context(node)
+        assert all(node.wait(PATIENCE) for node in nodes)
+    assert [out.read_text().count("\n") for out in outs.values()] == [FRAMES // 10, FRAMES // 2]
+    records, _ = ask(root, sampled(cards.cells, 10), complete=False)
+    assert len(records) == FRAMES, "what other runs skipped was not lost live"
+
+
+def test_a_read_only_archive_gives_its_stored_values(
+    keep: Keep, cards: Cards, tmp_path: Path
+) -> None:
+    app = walkers(cards.cells, 0.5)
+    live, root = keep(app), tmp_path / "past"
+    if subprocess.run(["mount", "--bind", "-o", "ro", root, root], check=False).returncode:
+        pytest.skip("needs the right to mount")
+    try:
+        past, inferred = ask(root, app)
+        assert (without_times(past), inferred) == (without_times(live), {})
+        assert len(ask(root, sampled(cards.cells, 10))[0]) == FRAMES
+    finally:
+        subprocess.run(["umount", "-l", root], check=True)
+
+
+@pytest.mark.parametrize("hour", ["/1", "/2026-12-17/15", "../2026-12/15", "1"])
+def test_a_peer_cannot_choose_where_its_video_is_written(tmp_path: Path, hour: str) -> None:
+    rows = np.zeros(1, SELECTED_ROW)
+    rows["hour"] = hour
+    request = FillRequest("a.py:a", "door", [], rows.tobytes(), 0, {f"{hour}/0": b"video"})
+    with pytest.raises(WireError, match="is not an hour"):
+        _unpack(request, tmp_path)
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_first_answer_takes_key_frames_where_nobody_has_looked_before(

@@ -1,0 +1,158 @@
+"""Implements ``edgesdk forget``: shows what a time span holds, and deletes it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+
+from edgesdk.cli.ask_cluster import Cluster, ClusterNodes
+from edgesdk.cli.options import Bundle, ConfigFile, HistoryFolder, Peers
+from edgesdk.durations import format_size, format_time
+from edgesdk.errors import HistoryError, UsageError
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.history.archive import Archive
+    from edgesdk.history.forgetting import Erasure
+
+_NAMED = 5
+
+
+def forget(
+    camera: Annotated[str, typer.Argument(metavar="CAMERA")],
+    since: Annotated[str, typer.Argument(metavar="FROM", help='Such as "yesterday 15:00" or 2h.')],
+    until: Annotated[str, typer.Argument(metavar="TO", help='Such as "2026-12-17 15:10" or now.')],
+    history: HistoryFolder = None,
+    config: ConfigFile = None,
+    cluster: Cluster = False,
+    bundle: Bundle = None,
+    peer: Peers = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what would be deleted, and delete nothing.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    any_owner: Annotated[
+        bool, typer.Option("--any-owner", help="Include what other nodes recorded in this folder.")
+    ] = False,
+) -> None:
+    """Delete a camera's video, model outputs and results of a time span."""
+    from edgesdk.cli.past import parse_span
+    from edgesdk.cli.run import run_settings
+    from edgesdk.history.archive import Archive
+    from edgesdk.history.forgetting import forget_span
+    from edgesdk.history.node_history import history_root
+
+    span = parse_span(since, until)
+    print(f"{camera}: from {format_time(span[0])} to {format_time(span[1])}")
+    asks = not yes and sys.stdin is not None and sys.stdin.isatty()
+    if cluster or bundle:
+        _forget_everywhere(ClusterNodes(bundle, peer), camera, span, dry_run=dry_run, asks=asks)
+        return
+    settings = run_settings(config)
+    archive = Archive(history_root(settings, history))
+    folders = _folders(archive, camera, settings, any_owner=any_owner, as_node=config is not None)
+    if dry_run or asks:
+        planned = forget_span(archive, folders, *span, dry_run=True)
+        _show(camera, planned, span, done=False)
+        if dry_run or not planned:
+            return
+        _confirm()
+    _show(camera, forget_span(archive, folders, *span), span, done=True)
+
+
+def _folders(
+    archive: Archive, camera: str, settings: Config, *, any_owner: bool, as_node: bool
+) -> list[str]:
+    """Returns the folders to delete from. *as_node*: *settings* say which node this is; otherwise
+    it may be an administrator, to whom every folder is another's. Raises UsageError."""
+    from edgesdk.history.forgetting import folders_of
+    from edgesdk.history.node_history import read_note
+    from edgesdk.history.ownership import read_owner_id
+    from edgesdk.runtime.node_spec import state_directory
+
+    found = folders_of(archive, camera)
+    if not found:
+        listed = ", ".join(archive.cameras()) or "none"
+        raise UsageError(f"nothing is kept of a camera {camera!r}; cameras there: {listed}")
+    note = None if as_node else read_note(settings)
+    owner = (note and note.owner) or read_owner_id(state_directory(settings.node))
+    others = {name: mark for name, mark in found.items() if mark and mark.owner != owner}
+    if any_owner or (len(found) == 1 and not as_node):
+        others = {}
+    named = ", ".join(f"{archive.root / name} ({mark.node})" for name, mark in others.items())
+    words = f"another node recorded {named}; --any-owner deletes there too"
+    if len(others) == len(found):
+        raise UsageError(words)
+    if others:
+        print(f"warning: {words}", file=sys.stderr)
+    return [name for name in found if name not in others]
+
+
+def _forget_everywhere(
+    nodes: ClusterNodes, camera: str, span: tuple[int, int], *, dry_run: bool, asks: bool
+) -> None:
+    body = {"camera": camera, "start_ns": span[0], "end_ns": span[1], "details": True}
+    if dry_run or asks:
+        # A verb of its own: an older node would ignore a flag, and delete.
+        answers, failures = nodes.ask("history.preview", body)
+        for node, answer in answers.items():
+            _show(node, _erasure(answer), span, done=False)
+        if dry_run:
+            _fail(f"it is not known what these nodes hold of {camera}", failures)
+            return
+        for node, reason in failures.items():
+            print(f"{node}: amount unknown: {reason}")
+        _confirm()
+    answers, failures = nodes.ask("history.forget", body)
+    for node, answer in answers.items():
+        _show(node, _erasure(answer), span, done=True)
+    _fail(f"these nodes may still hold recordings of {camera}", failures)
+
+
+def _erasure(answer: Any) -> Erasure:
+    from edgesdk.history.forgetting import Erasure
+
+    if isinstance(answer, dict):
+        return msgspec.convert(answer, Erasure)
+    frames, results = answer  # release 9540f5f
+    return Erasure(frames=frames, results=results)
+
+
+def _fail(words: str, failures: dict[str, str]) -> None:
+    if failures:
+        reasons = "; ".join(f"{node}: {reason}" for node, reason in failures.items())
+        raise HistoryError(f"{words}: {reasons}")
+
+
+def _confirm() -> None:
+    sys.stdout.flush()
+    print("Delete this? It cannot be undone. [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        print("nothing was deleted")
+        raise typer.Exit(1)
+
+
+def _show(where: str, erasure: Erasure, span: tuple[int, int], *, done: bool) -> None:
+    for line in _lines(erasure, span, "deleted" if done else "would delete"):
+        print(f"{where}: {line}")
+
+
+def _lines(erasure: Erasure, span: tuple[int, int], verb: str) -> Iterator[str]:
+    yield (
+        f"{verb} {erasure.frames} frames ({format_size(erasure.video_bytes)} of video), "
+        f"{erasure.values} model outputs, {erasure.results} results and "
+        f"{erasure.annotations} annotations"
+    )
+    if erasure.video_bytes and (erasure.first_ns, erasure.last_ns) != span:
+        yield (
+            f"video is deleted by whole files, so this includes {erasure.frames_beyond} frames "
+            f"beyond the span: {(span[0] - erasure.first_ns) / 1e9:.1f} s before it and "
+            f"{(erasure.last_ns - span[1]) / 1e9:.1f} s after it"
+        )
+    if erasure.kept:
+        more = f" and {len(erasure.kept) - _NAMED} more" if len(erasure.kept) > _NAMED else ""
+        yield f"kept, since edgesdk did not write them: {', '.join(erasure.kept[:_NAMED])}{more}"

@@ -1,0 +1,67 @@
+"""Remembers every node that this one has met, so that one that is switched off is missed."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.transport_peers import Peer
+from edgesdk.errors import BundleError
+from edgesdk.files import write_atomically
+from edgesdk.stores import check_document
+
+log = logging.getLogger(__name__)
+
+
+class _Met(msgspec.Struct):
+    node: str
+    serial: str  # hex, of its latest certificate
+
+
+class _RosterFile(msgspec.Struct):
+    schema: int = 1
+    members: dict[int, _Met] = {}
+
+
+class Roster:
+    """Keeps the peers of the node with *credentials* in its directory *state*. Thread-safe.
+
+    Raises BundleError where the file has a newer format.
+    """
+
+    def __init__(self, state: Path, credentials: Credentials) -> None:
+        self._file = state / f"roster-{credentials.fingerprint[:16]}.json"
+        self._revocations = credentials.revocations
+        self._saving = threading.Lock()
+        self._members: dict[int, _Met] = {}
+        check_document(self._file, _RosterFile().schema, BundleError)
+        with suppress(OSError, msgspec.DecodeError, ValueError):
+            saved = msgspec.json.decode(self._file.read_bytes(), type=_RosterFile).members
+            self._members = {n: met for n, met in saved.items() if int(met.serial, 16)}
+
+    def note(self, peer: Peer) -> None:
+        """Remembers *peer*. Never waits: the transport's thread calls it."""
+        met = _Met(peer.node_id, f"{peer.serial:x}")
+        if self._members.get(peer.number) != met:
+            self._members[peer.number] = met
+            threading.Thread(target=self._save, name="roster", daemon=True).start()
+
+    def members(self) -> list[tuple[int, str]]:
+        """Returns number and name of the nodes that were met, and have not been removed."""
+        known = self._members.copy().items()
+        return [
+            (n, met.node) for n, met in known if not self._revocations.revoked(int(met.serial, 16))
+        ]
+
+    def _save(self) -> None:
+        with self._saving:
+            data = msgspec.json.encode(_RosterFile(members=self._members.copy()))
+            try:
+                write_atomically(self._file, data)
+            except OSError as error:
+                log.warning("%s cannot be written: %s", self._file, error.strerror)

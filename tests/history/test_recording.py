@@ -1,0 +1,176 @@
+"""Recording never stalls the camera, and follows a stream that changes."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Iterator
+from fractions import Fraction
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import av
+import numpy as np
+import pytest
+
+from edgesdk.capture.recorder import Recorder
+from edgesdk.capture.recording_files import locked_folder
+from edgesdk.capture.recording_writer import RecordingWriter
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.history.hour_files import hour_files
+from edgesdk.history.values import ValueWriter
+from tests.history.test_accidents import jpeg
+from tests.waiting import wait_for
+
+GOP = 5
+SETS = {"h264": lambda b: b & 31 in (7, 8), "hevc": lambda b: b >> 1 in (32, 33, 34)}
+
+
+def encoded(codec: str, size: tuple[int, int], count: int) -> list[tuple[bytes, bool]]:
+    """Returns the access units of a stream in Annex B form, and whether each is a key frame."""
+    name = {"h264": "x264", "hevc": "x265"}[codec]
+    coder: Any = av.CodecContext.create(f"lib{name}", "w")
+    (coder.width, coder.height), coder.pix_fmt, coder.time_base = size, "yuv420p", Fraction(1, 10)
+    params = f"keyint={GOP}:min-keyint={GOP}:scenecut=0:repeat-headers=1:open-gop=0"
+    params += ":log-level=none:pools=none" if codec == "hevc" else ""
+    coder.options = {"preset": "ultrafast", "tune": "zerolatency", f"{name}-params": params}
+    packets = []
+    for number in range(count):
+        frame = av.VideoFrame.from_ndarray(np.full((*size[::-1], 3), 9 * number, np.uint8), "bgr24")
+        frame.pts = number
+        packets += coder.encode(frame)
+    return [(bytes(packet), packet.is_keyframe) for packet in packets + coder.encode(None)]
+
+
+def without_sets(codec: str, data: bytes) -> bytes:
+    units = [unit for unit in re.split(b"\0?\0\0\1", data) if unit and not SETS[codec](unit[0])]
+    return b"".join(b"\0\0\0\1" + unit for unit in units)
+
+
+def record(folder: Path, codec: str, units: list[tuple[bytes, bool]]) -> list[list[int]]:
+    """Records a stream whose SDP told nothing; returns the width of each frame of each file."""
+    stream: Any = SimpleNamespace(codec_context=SimpleNamespace(name=codec, extradata=None))
+    recorder = Recorder(folder)
+    for number, (data, key) in enumerate(units):
+        packet = av.Packet(data)
+        packet.is_keyframe, packet.time_base = key, Fraction(1, 1000)
+        packet.pts = packet.dts = number
+        recorder.place(packet, stream)
+        recorder.write(packet)
+    recorder.close()
+    found = []
+    for file in sorted(folder.glob("*/*/*.mp4")):
+        with av.open(str(file)) as video:
+            declared = video.streams.video[0].codec_context.width
+            found.append([frame.width for frame in video.decode(video=0)])
+            assert declared == found[-1][0]
+    return found
+
+
+@pytest.mark.parametrize("codec", SETS)
+def test_a_stream_is_recorded_from_the_first_key_frame_that_can_be_decoded(
+    tmp_path: Path, codec: str
+) -> None:
+    units = encoded(codec, (128, 96), 3 * GOP)
+    units[GOP] = without_sets(codec, units[GOP][0]), True
+    assert record(tmp_path, codec, units[2:]) == [[128] * GOP]
+
+
+@pytest.mark.parametrize("codec", SETS)
+def test_new_parameter_sets_begin_a_new_file(tmp_path: Path, codec: str) -> None:
+    units = encoded(codec, (128, 96), 2 * GOP) + encoded(codec, (192, 128), GOP)
+    assert record(tmp_path, codec, units) == [[128] * 2 * GOP, [192] * GOP]
+
+
+@pytest.mark.parametrize("codec", SETS)
+def test_sets_that_were_sent_once_are_in_every_file(
+    tmp_path: Path, codec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)
+    first, *rest = encoded(codec, (128, 96), 2 * GOP)
+    units = [first, *((without_sets(codec, data), key) for data, key in rest)]
+    assert record(tmp_path, codec, units) == [[128] * GOP] * 2
+
+
+@pytest.fixture
+def disk_responds(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Video waits for the disk until the event is set."""
+    responds, write = threading.Event(), RecordingWriter._write
+    monkeypatch.setattr(RecordingWriter, "_write", lambda *entry: responds.wait() and write(*entry))
+    monkeypatch.setattr("edgesdk.capture.recording_writer.QUEUE_BYTES", 100_000)
+    yield responds
+    responds.set()
+
+
+def frames_in(folder: Path) -> int:
+    count = 0
+    for file in folder.glob("*/*/*.mp4"):
+        with av.open(str(file)) as video:
+            count += sum(1 for _ in video.decode(video=0))
+    return count
+
+
+def test_a_disk_that_hangs_costs_counted_frames_and_recording_resumes(
+    tmp_path: Path, disk_responds: threading.Event
+) -> None:
+    recorder = Recorder(tmp_path)
+    for _ in range(50):
+        recorder.write_picture(jpeg(90, 10_000), "mjpeg", (64, 48))
+    assert 0 < recorder.waiting < 15, "the queue is bounded"
+    assert recorder.lost == 50 - recorder.waiting
+    assert "disk" in (recorder.error or "")
+    disk_responds.set()
+    wait_for(lambda: not recorder.waiting)
+    for _ in range(3):
+        recorder.write_picture(jpeg(90), "mjpeg", (64, 48))
+    recorder.close()
+    assert (frames_in(tmp_path), recorder.error) == (53 - recorder.lost, None)
+
+
+def test_a_recorder_closes_although_its_disk_hangs(
+    tmp_path: Path, disk_responds: threading.Event
+) -> None:
+    recorder = Recorder(tmp_path)
+    recorder.write_picture(jpeg(90), "mjpeg", (64, 48))
+    recorder.close(0.01)
+    assert recorder.waiting == 1
+
+
+def test_values_that_a_hung_disk_loses_are_counted_and_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("edgesdk.history.values._WAITING", 4)
+    hour = tmp_path / "1970-01-01/00"
+    hour.mkdir(parents=True)
+    with locked_folder(hour):
+        writer = ValueWriter(lambda camera: tmp_path)
+        for number in range(20):
+            info = FrameInfo(
+                sequence=number,
+                incarnation=1,
+                capture_mono_ns=1,
+                capture_utc_ns=1,
+                width=1,
+                height=1,
+            )
+            writer.keep_gate("door", "gate", info, True)
+        writer.close(0.01)
+    assert writer.lost >= 12
+    assert "model outputs were not stored" in caplog.text
+
+
+def test_a_file_that_is_deleted_while_it_is_written_is_followed_by_another(tmp_path: Path) -> None:
+    recorder = Recorder(tmp_path)
+
+    def written() -> list[Path]:
+        recorder.write_picture(jpeg(90), "mjpeg", (64, 48))
+        return list(tmp_path.glob("*/*/*.mp4"))
+
+    wait_for(written)[0].unlink()
+    (file,) = wait_for(written)
+    recorder.close()
+    assert hour_files(file.parent).videos == [file], "its header says whose it is, without an index"
+    copy = file.with_name("00-00.001.mp4")
+    copy.write_bytes(file.read_bytes())
+    assert hour_files(file.parent).foreign == [copy]
