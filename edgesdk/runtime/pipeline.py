@@ -272,7 +272,7 @@ class CameraPipeline:
             elif not self._warned:
                 self._warned = warn_if_downscaled(stage.planned, view)
             view = self._adapt(task, stage, runs, view)
-            boxes = [view.box] if frame is None else [region.box for region in frame.regions]
+            boxes = [view.box] if frame is None else [region.box for region in frame.plan.regions]
             images = [ImageRegion(view.image, view.colour, box) for box in boxes]
         starts = range(0, len(images), port.group)
         task.crops[stage.index] = CropResults([None] * len(images), len(starts), frame=frame)
@@ -358,7 +358,6 @@ class CameraPipeline:
     def _value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
         """Returns the value of an inference from its *values* as they are stored."""
         if stage.regions is not None:
-            stage.regions.planner.observe(values[0], task.info)
             task.regions[stage.index] = values[1]
         return stage.gathered(values)
 

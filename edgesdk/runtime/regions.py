@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
-from edgesdk.graph.regions import MAX_REGIONS, Region, RegionPlanner, as_detections, merge
-from edgesdk.graph.regions.layout import Box
+from edgesdk.graph.regions import MAX_REGIONS, FramePlan, RegionPlanner, as_detections
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
@@ -32,11 +31,10 @@ MAX_DOWNSCALE = 3.0
 
 @dataclass(frozen=True, slots=True)
 class RegionFrame:
-    """The regions of one frame within *area*. *load* is the number of regions that were in flight
-    once these were submitted."""
+    """The *plan* of one frame. *load* is the number of regions that were in flight once its
+    regions were submitted."""
 
-    regions: Sequence[Region]
-    area: Box
+    plan: FramePlan
     load: int
 
 
@@ -67,10 +65,9 @@ class RegionControl:
         larger regions if the window is too small for one frame."""
         fixed = exact or self.planner.mode == "tiles"
         limit = MAX_REGIONS if fixed else min(MAX_REGIONS, int(self._window))
-        regions = self.planner.plan(view, info, limit)
-        self._last = len(regions)
-        area = view.box or (0, 0, view.image.shape[1], view.image.shape[0])
-        return RegionFrame(regions, area, self.in_flight + len(regions))
+        plan = self.planner.plan(view, info, limit)
+        self._last = len(plan.regions)
+        return RegionFrame(plan, self.in_flight + self._last)
 
     def ended(self, regions: int, done: Callable[[Outcome], None], outcome: Outcome) -> None:
         """Passes the *outcome* of a group of *regions* to *done*, and starts waiting frames."""
@@ -86,14 +83,14 @@ class RegionControl:
         and the regions."""
         if not in_time:
             self.missed(frame)
-        elif frame.regions:
+        elif frame.plan.regions:
             self._window = min(_MAX_WINDOW, self._window * _GROWTH + 0.05)
-        return [merge(found, frame.regions, frame.area), as_detections(frame.regions)]
+        return [self.planner.finish(frame.plan, found), as_detections(frame.plan.regions)]
 
     def missed(self, frame: RegionFrame) -> None:
         """Notes that *frame* missed its deadline."""
         self._window = max(1.0, min(self._window, _SHRINK * frame.load))
-        if frame.load == len(frame.regions) > 1 and not self._warned:
+        if frame.load == len(frame.plan.regions) > 1 and not self._warned:
             self._warned = True
             planned = self._planned
             log.warning(

@@ -47,10 +47,11 @@ def run(mode, size, objects_at, frames):
     planner = RegionPlanner(mode, MODEL)
     for number in range(frames):
         objects, info = objects_at(number), info_of(number, size)
-        regions = planner.plan(frame_with(objects, size), info)
-        found = merge([mock_detect(objects, r.box) for r in regions], regions, (0, 0, *size))
-        planner.observe(found, info)
-        yield regions, found
+        plan = planner.plan(frame_with(objects, size), info)
+        yield (
+            plan.regions,
+            planner.finish(plan, [mock_detect(objects, r.box) for r in plan.regions]),
+        )
 
 
 def walker(number):
@@ -110,14 +111,30 @@ def test_auto_keeps_an_object_that_stops_and_motion_examines_nothing():
     assert (regions, len(found)) == ([], 0)
 
 
+def test_stationary_objects_cost_no_regions_and_end_when_they_leave():
+    parked = [(100 + 300 * (n % 6), 100 + 700 * (n // 6)) for n in range(12)]
+    cars = [(x, y, x + 150, y + 80) for x, y in parked]
+    frames = list(run("auto", HD, lambda n: cars[n >= 130 :], 140))
+    assert [len(found) for _, found in frames] == [12] * 130 + [11] * 10
+    assert sum(len(regions) for regions, _ in frames[1:130]) < 1.3 * 129
+
+
+def test_a_false_detection_is_not_repeated_beyond_one_sweep():
+    planner, view, seen = RegionPlanner("auto", MODEL), frame_with([], HD), []
+    for number in range(14):
+        plan = planner.plan(view, info_of(number, HD, 1))
+        ghosts = [] if number else [(400, 300, 680, 680), (50, 50, 80, 130)]
+        seen.append(len(planner.finish(plan, [mock_detect(ghosts, r.box) for r in plan.regions])))
+    assert (seen[0], seen[-1]) == (2, 0)
+
+
 def test_the_sweep_finds_an_object_that_never_moved():
     planner, still = RegionPlanner("auto", MODEL), (1700, 900, 1730, 980)
     view, seen = frame_with([still], HD), []
     planner.plan(view, info_of(0, HD, 2))  # this frame's result is lost
     for number in range(1, 30):
-        regions = planner.plan(view, info_of(number, HD, 2))
-        found = merge([mock_detect([still], r.box) for r in regions], regions, (0, 0, *HD))
-        planner.observe(found, info_of(number, HD, 2))
+        plan = planner.plan(view, info_of(number, HD, 2))
+        found = planner.finish(plan, [mock_detect([still], r.box) for r in plan.regions])
         seen.append(len(found))
     assert seen[0] == 0
     assert seen[20:] == [1] * 9
@@ -132,7 +149,7 @@ def test_change_everywhere_falls_back_to_tiles(weather):
         image = scene[:, 30 * number * (weather == "panning") :][:, :1920].copy()
         for x, y in chance.integers(0, HD, (600 * (weather == "rain"), 2)):
             image[y : y + 50, x : x + 5] = 255
-        regions = planner.plan(FrameView(image, "GRAY"), info_of(number, HD))
+        regions = planner.plan(FrameView(image, "GRAY"), info_of(number, HD)).regions
         assert regions == Layout((0, 0, *HD), MODEL).tiles()
 
 
@@ -146,7 +163,7 @@ def test_regions_stay_within_a_crop_and_survive_a_change_of_size():
     for number, size in enumerate([HD, HD, UHD, UHD, HD]):
         box = (100, 50, size[0] - 300, size[1])
         view = FrameView(frame_with([walker(5 * number)], size).image, "GRAY", box)
-        assert all(contains(box, r.box) for r in planner.plan(view, info_of(number, size)))
+        assert all(contains(box, r.box) for r in planner.plan(view, info_of(number, size)).regions)
 
 
 def detector_id(fps, **options):

@@ -6,11 +6,12 @@ Everything here is pure: the runtime submits the regions as ordinary frame group
 
 from edgesdk.graph.regions.layout import MAX_REGIONS, Layout, Region, as_detections
 from edgesdk.graph.regions.merging import merge
-from edgesdk.graph.regions.planner import MODES, RegionPlanner, keeps_state
+from edgesdk.graph.regions.planner import MODES, FramePlan, RegionPlanner, keeps_state
 
 __all__ = [
     "MAX_REGIONS",
     "MODES",
+    "FramePlan",
     "Layout",
     "Region",
     "RegionPlanner",

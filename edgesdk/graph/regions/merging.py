@@ -29,12 +29,21 @@ _CREDIBLE = 0.5
 _MAX_CANDIDATES, _MAX_DETECTIONS = 1000, 500
 
 
-def merge(found: Sequence[Detections], regions: Sequence[Region], area: Box) -> Detections:
+def merge(
+    found: Sequence[Detections],
+    regions: Sequence[Region],
+    area: Box,
+    still: Detections | None = None,
+) -> Detections:
     """Returns the detections of one frame, best first.
 
     *found* has the detections of each of *regions*, in frame pixels. *area* is the part of the
-    frame that is analysed; its edges cut nothing off.
+    frame that is analysed; its edges cut nothing off. *still* has earlier detections of
+    stationary objects that no crop shows.
     """
+    crops = [region for region in regions if region.kind != "frame"]
+    if still is not None and len(still):
+        found, regions = [*found, still], [*regions, Region(area, "object")]
     if len(found) == 1:
         return found[0]
     if not any(map(len, found)):
@@ -49,17 +58,14 @@ def merge(found: Sequence[Detections], regions: Sequence[Region], area: Box) -> 
     source = np.repeat(np.arange(len(found)), [len(one) for one in found])[order]
     every = every.select(order)
     windows = np.array([region.box for region in regions], np.float32)
-    interiors = _interiors(windows, area)
-    # [box, region]: the box lies in the region, clear of its cutting edges.
-    within = _within(every.boxes[:, None], interiors[None])
-    cut = ~within[np.arange(len(every)), source]
+    cut = ~_within(every.boxes, _interiors(windows, area)[source])
     is_whole = np.array([region.kind == "frame" for region in regions])
     small = (every.boxes[:, 2:] - every.boxes[:, :2]).max(axis=1) < _COARSE * max(
         area[2] - area[0], area[3] - area[1]
     )
     coarse = is_whole[source] & small
     # Another crop shows all of the box, so it is either found there or a misleading fragment.
-    superseded = (cut | coarse) & within[:, ~is_whole].any(axis=1)
+    superseded = (cut | coarse) & shown_by(every.boxes, crops, area)
     same = _same_object(every, windows[source], source, cut)
     rows, boxes, scores, partial = [], [], [], []
     for members in _clusters(same, source):
@@ -77,6 +83,13 @@ def merge(found: Sequence[Detections], regions: Sequence[Region], area: Box) -> 
     merged = replace(every.select(rows), boxes=np.array(boxes, np.float32).reshape(-1, 4))
     kept = np.flatnonzero(~_redundant(merged, np.array(partial, np.bool_)))
     return merged.select(kept[:_MAX_DETECTIONS])
+
+
+def shown_by(boxes: Array, regions: Sequence[Region], area: Box) -> Array:
+    """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting
+    edges."""
+    windows = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
+    return np.asarray(_within(boxes[:, None], _interiors(windows, area)[None]).any(axis=1))
 
 
 def _interiors(windows: Array, area: Box) -> Array:

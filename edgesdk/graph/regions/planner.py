@@ -1,26 +1,34 @@
-"""Chooses the regions of each frame of one stream: tiles, motion, known objects and a sweep."""
+"""Chooses the regions of each frame of one stream: tiles, motion, known objects and a sweep.
+
+In mode ``auto`` an object is examined again while something moves at its place. While nothing does,
+its last detection is repeated, so a full car park costs no more inferences than an empty one. The
+sweep confirms it, or finds that it is gone.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+from numpy.typing import NDArray
+
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, contains
+from edgesdk.graph.regions.merging import merge, shown_by
 from edgesdk.graph.regions.motion import MotionLocator
 from edgesdk.values import Detections
 
 MODES = ("frame", "tiles", "motion", "auto")
 
 _CELLS_PER_TILE = 80
-_SWEEP_NS = 10_000_000_000  # one pass over all tiles
+_TILE_NS = 1_000_000_000  # the sweep advances by one tile in this time
 # After a pause in the frames, the sweep must not delay the event that ended the pause.
 _MAX_SWEEP_TILES = 2
-# A detection of at least _FIND starts following an object, and one of at least _KEEP continues.
-_FIND, _KEEP = 0.35, 0.2
-# An object is forgotten once it was missed in this many frames and for this long.
-_MISSES, _MISSED_NS = 3, 2_000_000_000
-_MAX_OBJECTS = 200
+# Weaker detections get no region of their own.
+_CREDIBLE = 0.35
+# A credible object that was not found again is searched for in this many further frames.
+_RETRIES = 2
 
 
 def keeps_state(params: Mapping[str, Any]) -> bool:
@@ -28,10 +36,14 @@ def keeps_state(params: Mapping[str, Any]) -> bool:
     return params.get("regions") in ("motion", "auto")
 
 
-class _Object(NamedTuple):
-    box: Sequence[float]
-    seen_ns: int
-    misses: int = 0
+class FramePlan(NamedTuple):
+    """The *regions* of the frame captured at *captured_ns*. *moving* has the boxes of motion; None
+    if it was not located."""
+
+    regions: Sequence[Region]
+    layout: Layout
+    captured_ns: int
+    moving: Sequence[Box] | None = None
 
 
 class RegionPlanner:
@@ -46,10 +58,20 @@ class RegionPlanner:
         self.mode = mode
         self._model_size = model_size
         self._incarnation = self._seen_ns = 0
-        self._objects: list[_Object] = []
         self._restart((0, 0, 1, 1))
 
-    def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> list[Region]:
+    def _restart(self, area: Box) -> None:
+        self._layout = Layout(area, self._model_size)
+        self._tiles = [tile.box for tile in self._layout.tiles()[:-1]]
+        self._motion = MotionLocator(max(self._layout.tile) / _CELLS_PER_TILE)
+        self._objects = Detections.empty()
+        self._examined_ns: NDArray[np.int64] = np.zeros(0, np.int64)  # one per object
+        self._known_ns = 0  # capture time of the frame that the objects are from
+        self._lost: list[tuple[Sequence[float], int]] = []  # box, and retries left
+        self._due = 0.0  # tiles that the sweep owes
+        self._turn = 0
+
+    def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
         """Returns at most *limit* regions for a frame; none in mode ``motion`` if nothing moves."""
         now_ns = info.capture_mono_ns
         area = view.box or (0, 0, view.image.shape[1], view.image.shape[0])
@@ -59,56 +81,72 @@ class RegionPlanner:
         elapsed_ns = now_ns - self._seen_ns
         self._incarnation, self._seen_ns = info.incarnation, now_ns
         layout = self._layout
-        if self.mode == "tiles" or (self.mode == "auto" and layout.is_small):
-            return layout.tiles(limit)
-        moving = self._motion.step(view, area, now_ns)
+        locates = self.mode == "motion" or (self.mode == "auto" and not layout.is_small)
+        moving = self._motion.step(view, area, now_ns) if locates else None
         if moving is None:
-            return layout.tiles(limit)
+            return FramePlan(layout.tiles(limit), layout, now_ns)
+        if self.mode == "motion" and (layout.is_small or not moving):
+            return FramePlan([layout.whole] if moving else [], layout, now_ns)
         targets = [Region(layout.padded(box), "motion") for box in moving]
-        if self.mode == "motion" and not targets:
-            return []
-        if layout.is_small:
-            return [layout.whole]
-        boxes = (layout.padded(known.box) for known in self._objects)
-        # The whole-frame inference keeps objects that are larger than a tile.
+        boxes = map(layout.padded, self._to_examine(moving, now_ns))
+        # The whole-frame inference finds objects that are larger than a tile.
         targets += [Region(box, "object") for box in boxes if layout.fits(box)]
         crops = layout.cover(targets)
         if len(crops) >= min(limit, len(self._tiles)):
-            return layout.tiles(limit)
+            return FramePlan(layout.tiles(limit), layout, now_ns)
         if self.mode == "auto":
             crops += self._sweep(elapsed_ns, crops, limit - 1 - len(crops))
-        return [*crops, layout.whole]
+        return FramePlan([*crops, layout.whole], layout, now_ns, moving)
 
-    def observe(self, found: Detections, info: FrameInfo) -> None:
-        """Takes the merged detections of a frame, whose surroundings ``auto`` examines again."""
-        if self.mode != "auto":
-            return
-        now_ns = info.capture_mono_ns
-        missed = list(self._objects)
-        seen: list[_Object] = []
-        for box, score in zip(found.boxes.tolist(), found.scores.tolist(), strict=True):
-            if score >= _KEEP:
-                others = [known for known in missed if not _overlap(known.box, box)]
-                if score >= _FIND or len(others) < len(missed):
-                    seen.append(_Object(box, now_ns))
-                    missed = others
-        seen += [
-            known._replace(misses=known.misses + 1)
-            for known in missed
-            if known.misses < _MISSES or 0 <= now_ns - known.seen_ns < _MISSED_NS
+    def finish(self, plan: FramePlan, found: Sequence[Detections]) -> Detections:
+        """Returns the detections of a frame, given those *found* in each region of its *plan*."""
+        area = plan.layout.area
+        if self.mode != "auto" or plan.layout is not self._layout or plan.layout.is_small:
+            return merge(found, plan.regions, area)
+        known = self._objects
+        still = np.zeros(len(known), np.bool_)
+        if plan.moving is not None:
+            crops = [region for region in plan.regions if region.kind != "frame"]
+            still = ~_touches(known.boxes, plan.moving) & ~shown_by(known.boxes, crops, area)
+            # Only an object that a crop can confirm is repeated; a weak one for one sweep at most.
+            layout = self._layout
+            still &= np.array([layout.fits(layout.padded(b)) for b in known.boxes.tolist()], bool)
+            still &= (known.scores >= _CREDIBLE) | ~self._overdue(plan.captured_ns)
+        merged = merge(found, plan.regions, area, known.select(still))
+        if plan.captured_ns >= self._known_ns:
+            self._remember(merged, still, plan.captured_ns)
+        return merged
+
+    def _remember(self, merged: Detections, still: NDArray[np.bool_], now_ns: int) -> None:
+        known = self._objects
+        credible = merged.boxes[merged.scores >= _CREDIBLE / 2]
+        lost = known.boxes[~still & (known.scores >= _CREDIBLE)].tolist()
+        searched = [
+            *((box, n - 1) for box, n in self._lost if n > 1),
+            *((b, _RETRIES) for b in lost),
         ]
-        self._objects = seen[:_MAX_OBJECTS]
+        gone = ~_touches(np.array([box for box, _ in searched]), credible)
+        self._lost = [one for one, is_gone in zip(searched, gone, strict=True) if is_gone]
+        repeated = map(tuple, known.boxes[still].tolist())
+        examined = dict(zip(repeated, self._examined_ns[still].tolist(), strict=True))
+        times = [examined.get(tuple(box), now_ns) for box in merged.boxes.tolist()]
+        self._objects, self._examined_ns = merged, np.array(times, np.int64)
+        self._known_ns = now_ns
 
-    def _restart(self, area: Box) -> None:
-        self._layout = Layout(area, self._model_size)
-        self._tiles = [tile.box for tile in self._layout.tiles()[:-1]]
-        self._motion = MotionLocator(max(self._layout.tile) / _CELLS_PER_TILE)
-        self._objects = []
-        self._due = 0.0  # tiles that the sweep owes
-        self._turn = 0
+    def _overdue(self, now_ns: int) -> NDArray[np.bool_]:
+        """Marks the objects that a whole sweep has not confirmed, since no tile contains them."""
+        return self._examined_ns < now_ns - (len(self._tiles) + 2) * _TILE_NS
+
+    def _to_examine(self, moving: Sequence[Box], now_ns: int) -> list[Sequence[float]]:
+        """Returns the boxes of known objects that need a region in this frame."""
+        known = self._objects
+        credible = known.scores >= _CREDIBLE
+        wanted = credible & _touches(known.boxes, moving)
+        wanted[np.flatnonzero(credible & self._overdue(now_ns))[:1]] = True
+        return [*known.boxes[wanted].tolist(), *(box for box, _ in self._lost)]
 
     def _sweep(self, elapsed_ns: int, crops: Sequence[Region], room: int) -> list[Region]:
-        self._due = min(_MAX_SWEEP_TILES, self._due + elapsed_ns / _SWEEP_NS * len(self._tiles))
+        self._due = min(_MAX_SWEEP_TILES, self._due + elapsed_ns / _TILE_NS)
         swept: list[Region] = []
         while self._due >= 1 and len(swept) < room:
             tile = self._tiles[self._turn % len(self._tiles)]
@@ -119,5 +157,7 @@ class RegionPlanner:
         return swept
 
 
-def _overlap(a: Sequence[float], b: Sequence[float]) -> bool:
-    return a[0] < b[2] and b[0] < a[2] and a[1] < b[3] and b[1] < a[3]
+def _touches(boxes: NDArray[Any], others: Any) -> NDArray[np.bool_]:
+    """Marks each of *boxes* ``[n, 4]`` that intersects any of the boxes *others*."""
+    a, b = boxes.reshape(-1, 1, 4), np.reshape(others, (1, -1, 4))
+    return np.asarray(((a[..., :2] < b[..., 2:]) & (b[..., :2] < a[..., 2:])).all(-1).any(-1))
