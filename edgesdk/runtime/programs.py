@@ -156,7 +156,6 @@ class ProgramStore:
                 return piece.size
             try:
                 self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-                mark_folder(self._folder, _FORMAT, ProgramError)
                 with part.open("ab") as out:
                     if piece.data and out.tell() == piece.offset:
                         out.write(piece.data)
@@ -170,6 +169,8 @@ class ProgramStore:
             if hashlib.sha256(data).hexdigest() != piece.sha256:
                 raise ProgramError("the program's bytes have another SHA-256 than it was named by")
             unpack_program(data, folder)
+            with suppress(OSError):  # unmarked is version 1 too
+                mark_folder(self._folder, _FORMAT, ProgramError)
             self._discard_oldest()
             return piece.size
 

@@ -106,7 +106,7 @@ def test_a_ladder_that_nobody_has_measured_is_asked_for(
 def test_a_ladder_that_was_measured_meanwhile_is_taken_up_by_a_reload(
     cards: Cards, measured: Config, tmp_path: Path
 ) -> None:
-    (file,) = (tmp_path / "state" / "ladders").iterdir()
+    (file,) = (tmp_path / "state" / "ladders").glob("*.json")
     ladder = file.read_bytes()
     file.unlink()
     app = bright(cards.slow_cells, 0.8)
