@@ -52,7 +52,7 @@ name = "{name}"
 state = "{name}"
 threads = 1
 [cluster]
-bundle = "{name}.bundle"
+bundle = "site/{name}.bundle"
 listen = "127.0.0.1:{port}"
 seeds = {seeds}
 discovery = false

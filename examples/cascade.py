@@ -9,5 +9,6 @@ import edgesdk as edge
 
 @edge.app(deadline="1s")
 def colours(camera: edge.Camera):
-    persons = camera.sample(fps=5).detect("person-ssdlite", classes=["person"], score=0.5)
+    frames = camera.sample(fps=5)
+    persons = frames.detect("person-ssdlite", classes=["person"], score=0.5, regions="auto")
     return {"people": persons.classify("colour", top=1, name="colour")}

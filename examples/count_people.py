@@ -9,7 +9,7 @@ import edgesdk as edge
 @edge.app(deadline="500ms")
 def people(camera: edge.Camera):
     moving = camera.sample(fps=10).gate()
-    persons = moving.detect("person-ssdlite", classes=["person"], score=0.5)
+    persons = moving.detect("person-ssdlite", classes=["person"], score=0.5, regions="auto")
     tracks = persons.track()
     return {
         "tracks": tracks,

@@ -12,7 +12,8 @@ from edgesdk.runtime import Node
 
 @edge.app(deadline="1s")
 def people(camera: edge.Camera):
-    return camera.sample(fps=5).detect("person-ssdlite", classes=["person"], score=0.5)
+    frames = camera.sample(fps=5)
+    return frames.detect("person-ssdlite", classes=["person"], score=0.5, regions="auto")
 
 
 def main(video: str) -> None:

@@ -32,5 +32,6 @@ def colours(image: np.ndarray, people: edge.Detections) -> list:
 
 @edge.app(deadline="2s")
 def visitors(camera: edge.Camera):
-    people = camera.sample(fps=5).detect("person-ssdlite", classes=["person"], score=0.4)
+    frames = camera.sample(fps=5)
+    people = frames.detect("person-ssdlite", classes=["person"], score=0.4, regions="auto")
     return people.track().identify(colours, memory="5m")

@@ -29,6 +29,7 @@ class Record:
 
 @edge.app(deadline="1s")
 def crowd(camera: edge.Camera):
-    persons = camera.sample(fps=5).detect("person-ssdlite", classes=["person"], score=0.5)
+    frames = camera.sample(fps=5)
+    persons = frames.detect("person-ssdlite", classes=["person"], score=0.5, regions="auto")
     close = persons.apply(near, share=0.3)
     return {"near": close, "record": close.apply(Record)}

@@ -33,5 +33,5 @@ def keep(record: dict) -> None:
 @edge.app(deadline="1s")
 def people(camera: edge.Camera):
     """People in view, kept in people.db."""
-    tracks = camera.sample(fps=5).detect("person-ssdlite", score=0.4).track()
+    tracks = camera.sample(fps=5).detect("person-ssdlite", score=0.4, regions="auto").track()
     return {"people": tracks.count().to_callback(keep, name="people")}
