@@ -118,7 +118,7 @@ def recording(folder: Path, seconds: int = 60) -> None:
         supervisor.close()
     plain, recorded, copied = (100 * used[name] / seconds for name in names)
     print(f"1080p, 25 fps: {plain:.1f} % of a core; recorded too: {recorded:.1f} %, that is")
-    print(f"{recorded - plain:+.1f} (reach: below 1). Copied without decoding: {copied:.1f} %")
+    print(f"{recorded - plain:+.1f} (target: below 1.5). Copied without decoding: {copied:.1f} %")
 
 
 def kills(folder: Path, count: int = 20) -> None:

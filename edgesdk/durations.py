@@ -182,6 +182,16 @@ def parse_time(text: str, now_ns: int) -> int:
     It is ``now``, a time ago (``7d``, ``2 hours ago``), a date, a time of today, or a date and a
     time. A date alone means its beginning. Times are local unless they end in ``Z`` or an offset.
     """
+    # "100y" and "9999-12-31" are ways to say "everything", which must fit into 64 bits.
+    return min(max(0, _parsed_time(text, now_ns)), 1 << 62)
+
+
+def is_time_of_day(text: str) -> bool:
+    """Returns whether *text* is written as a time without a date."""
+    return bool(re.match(r"(?i)[0-9]{1,2}(:|\.[0-9]{2}$| ?[ap]\.?m)", _normalised(text)))
+
+
+def _parsed_time(text: str, now_ns: int) -> int:
     written = _normalised(text)
     if written.lower() == "now":
         return now_ns
@@ -197,10 +207,9 @@ def parse_time(text: str, now_ns: int) -> int:
                 if found["clock"] is None:
                     return round(datetime.combine(day, time()).timestamp()) * _SECOND
                 return _instant(day, found["clock"])
-        if re.match(r"[0-9]{1,2}(:|\.[0-9]{2}$| ?[ap]\.?m)", plain):
+        if is_time_of_day(plain):
             return _instant(today, plain)
-        # Recordings do not predate 1970, and "100y" must stay a valid way to say "everything".
-        return max(0, now_ns - parse_duration(ago))
+        return now_ns - parse_duration(ago)
     except _Ambiguous as error:
         raise ValueError(f"expected an unambiguous time: {error}") from None
     except (ValueError, OverflowError, OSError):

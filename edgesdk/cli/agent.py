@@ -204,7 +204,7 @@ class Service:
 
     def _status(self) -> str:
         node = self.agent.node
-        return f"{len(node.feeds)} cameras, {len(node.model_manager.models)} models"
+        return f"{node.pipeline_manager.cameras} cameras, {len(node.model_manager.models)} models"
 
     def _look_again(self) -> None:
         """Reads the configuration again where ``where`` finds other cameras than before, a

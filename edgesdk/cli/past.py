@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.cli.display import console, progress_display
 from edgesdk.cli.interrupts import in_background, interrupts
+from edgesdk.durations import is_time_of_day
 from edgesdk.errors import UsageError
 
 if TYPE_CHECKING:
@@ -42,11 +43,19 @@ def _local(utc_ns: int) -> str:
 
 def parse_span(since: str, until: str | None) -> tuple[int, int]:
     """Returns from when to when ``--from`` and ``--to`` are (UTC, nanoseconds). Raises UsageError
-    where they are not in this order."""
+    where they are ambiguous, or not in this order."""
     from edgesdk.history.archive import parse_moment
 
     now = time.time_ns()
     start, end = parse_moment(since, now), now if until is None else parse_moment(until, now)
+    day = _local(start).partition(" ")[0]
+    # Only a time ago moves with the present by the nanosecond.
+    dated = parse_moment(since, now + 1) == start and not _local(now).startswith(day)
+    if dated and until is not None and is_time_of_day(until):
+        raise UsageError(
+            f"{until!r} has no date, but {since!r} is on another day: write "
+            f'"{day} {until}" or "today {until}"'
+        )
     if start >= end:
         raise UsageError(
             f"{since!r} is {_local(start)}, which is not before {until or 'now'!r}, {_local(end)}"

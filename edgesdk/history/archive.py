@@ -84,6 +84,8 @@ class Archive:
                 at = datetime.strptime(f"{folder.parent.name} {folder.name}", "%Y-%m-%d %H")
             except ValueError:
                 continue  # somebody else's
+            if not folder.is_dir():
+                continue
             begins = round(at.replace(tzinfo=timezone.utc).timestamp()) * SECOND
             found.append(Hour(folder.parent.parent.name, folder, begins))
         yield from sorted(found, key=lambda hour: (hour.begins_ns, hour.camera))

@@ -20,6 +20,7 @@ from edgesdk.history.hour_files import delete_files, hour_files, remove_if_empty
 from edgesdk.history.ownership import MARK_FILE, CameraFolders, FolderMark
 from edgesdk.history.retention import Expiry, RetentionPlan, plan_retention
 from edgesdk.history.retention_clock import ClockRecord, RetentionClock
+from edgesdk.stores import check_document
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +41,7 @@ class Housekeeper:
 
     *state* is the node's state directory. *disk_space* returns the free and the total bytes of the
     disk that a folder is on. What cannot be read or deleted is logged once, and left as it is.
+    The constructor raises HistoryError where its file in *state* has a newer format.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class Housekeeper:
         self._folders, self._disk_space = folders, disk_space
         self._archive = Archive(folders.root)
         self._clock_file = state / _CLOCK_FILE
+        check_document(self._clock_file, ClockRecord().schema, HistoryError)
         record = None
         with suppress(OSError, msgspec.DecodeError):
             record = msgspec.json.decode(self._clock_file.read_bytes(), type=ClockRecord)

@@ -33,6 +33,7 @@ class ClockRecord(msgspec.Struct):
     late: list[ClockSpan] = []
     ahead_ns: int = 0
     jumped_ns: int = 0
+    schema: int = 1
 
 
 class RetentionClock:

@@ -328,9 +328,12 @@ class Node(DeprecatedNodeMembers):
         if closing.ident is not None:
             closing.join(left(_DISPATCHER_S))
         self.pipeline_manager.identities.close()
+        history = self.inference.history
+        # Side by side: a disk that hangs makes each of them wait for all of its time.
+        storing = threading.Thread(target=None if history is None else history.close, daemon=True)
+        storing.start()
         self.result_store.close(max(_SINKS_LEAST_S, left(_SINKS_S)))
-        if self.inference.history is not None:
-            self.inference.history.close()
+        storing.join()
         self.previews.close()
         if busy:
             atexit.register(lambda: [one.stop(EXIT_S) for one in busy])

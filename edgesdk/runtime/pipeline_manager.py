@@ -272,6 +272,11 @@ class PipelineManager:
         return self._last_status.get(camera, CameraStatus())
 
     @property
+    def cameras(self) -> int:
+        """Returns how many cameras are analysed or recorded. Any thread."""
+        return len(self.feeds) + len(self._copied)
+
+    @property
     def ended(self) -> bool:
         """Returns whether the analysed cameras have ended; without any, the recorded ones."""
         if self.feeds or self._finishing:

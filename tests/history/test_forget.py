@@ -12,6 +12,7 @@ import pytest
 import typer
 
 from edgesdk.cli.forget import forget
+from edgesdk.cli.past import parse_span
 from edgesdk.durations import format_time
 from edgesdk.errors import UsageError
 from edgesdk.history.archive import Archive
@@ -140,3 +141,12 @@ def test_a_node_forgets_another_nodes_recordings_only_when_told_to(
     assert (own.exists(), len(values_left(root))) == (False, 6)
     run(root, 0, 60, config=config, any_owner=True)
     assert values_left(root) == []
+
+
+def test_an_end_without_a_date_is_refused_after_a_beginning_on_another_day() -> None:
+    with pytest.raises(UsageError, match="today 15:10"):
+        parse_span("yesterday 15:00", "15:10")
+    for since in ("2d", "0:00", "today 0:00"):
+        start, end = parse_span(since, "15:10")
+        assert start < end
+    assert parse_span("100y", "9999-12-31") == (0, 1 << 62)
