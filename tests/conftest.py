@@ -16,6 +16,8 @@ from typing import Any
 # As an agent has it: a second thread spins for longer than it helps. numpy reads this once.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
+# No test, and no process that one starts, contacts a model's publisher: this mirror has no files.
+os.environ["EDGESDK_MODEL_MIRROR"] = os.devnull
 
 import numpy as np
 import pytest

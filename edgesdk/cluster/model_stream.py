@@ -15,6 +15,7 @@ from typing import IO, Annotated, Any, Literal, TypeVar
 
 import msgspec
 
+from edgesdk import toml
 from edgesdk.errors import DigestMismatch, EdgeError, ModelError, WireError
 from edgesdk.inference.model_file import model_files
 from edgesdk.models.card import ModelCard, load_card, path_problem
@@ -96,8 +97,7 @@ class ModelStream:
         files = [(place, place.stat().st_size) for place in map(card.directory.joinpath, paths)]
         for path in paths:
             _check_path(path)
-        form: Literal["toml", "json"] = "json" if card.path.suffix == ".json" else "toml"
-        text = card.path.read_bytes()
+        form, text = _portable_card(card)
         if len(text) > _MAX_CARD_BYTES or len(files) > _MAX_FILES:
             raise ModelError(f"a card of {len(text)} bytes with {len(files)} files is too large")
         entries = tuple(_FileEntry(p, size) for p, (_, size) in zip(paths, files, strict=True))
@@ -117,6 +117,26 @@ class ModelStream:
                     data += file.read(min(length - len(data), size - at))
             begins += size
         return data
+
+
+def _portable_card(card: ModelCard) -> tuple[Literal["toml", "json"], bytes]:
+    """Returns the form and text of *card* without the keys that release 9540f5f refuses. None of
+    them enters the digest, and a peer needs none: it receives the files themselves."""
+    text = card.path.read_bytes()
+    form: Literal["toml", "json"] = "json" if card.path.suffix == ".json" else "toml"
+    try:
+        written = (
+            msgspec.json.decode(text) if form == "json" else toml.loads(text.decode("utf-8-sig"))
+        )
+        removed = [
+            written.pop(key) for key in ("class_quality", "quality_source") if key in written
+        ]
+        removed += [
+            v.pop("source") for v in written["variants"] if isinstance(v.get("source"), str)
+        ]
+    except (ValueError, LookupError, TypeError, AttributeError, msgspec.DecodeError):
+        return form, text  # edited since it was loaded: the receiver's check reports that
+    return ("json", msgspec.json.encode(written)) if removed else (form, text)
 
 
 def unpacked(stream: Path, folder: Path, reference: str) -> ModelCard:

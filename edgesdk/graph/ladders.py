@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from edgesdk.errors import ModelError
 from edgesdk.graph.application import Application
@@ -20,6 +21,7 @@ from edgesdk.graph.place import mistake
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedOperator, PlannedRung
 from edgesdk.graph.regions import keeps_state
 from edgesdk.graph.streams import Camera, DetectionStream, Stream
+from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)
 
@@ -55,8 +57,8 @@ class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def unlike(self, other: SceneSummary) -> float:
         """Returns how much they differ; 1 is a lot: other classes, or things half as large."""
-        names = self.labels.keys() | other.labels.keys()
-        labels = sum(abs(self.labels.get(n, 0) - other.labels.get(n, 0)) for n in names) / 2
+        mine, theirs = ({n.casefold(): s for n, s in one.labels.items()} for one in (self, other))
+        labels = sum(abs(mine.get(n, 0) - theirs.get(n, 0)) for n in mine | theirs) / 2
         size = abs(self.size - other.size) + abs(self.sizes - other.sizes)
         angle, light = abs(self.slope - other.slope) / 4, abs(self.light - other.light)
         return labels + size / 0.7 + angle + 2 * light
@@ -89,6 +91,18 @@ def with_model(plan: ExecutionPlan, index: int, card: Card) -> PlannedOperator:
         selectors=[plan.operators[i].id for i in known.selectors],
     )
     return replace(known, index=-1, id=identity, model=card)
+
+
+def in_classes_of(found: Detections, labels: Mapping[int, str]) -> Detections:
+    """Returns a rung's detections with the ids and spelling of *labels*, those of the first
+    rung's model, so that trackers and sinks see no change of class. Other classes are dropped."""
+    if not labels:
+        return found
+    ids = {name.casefold(): number for number, name in reversed(list(labels.items()))}
+    found = found.select([label.casefold() in ids for label in found.labels])
+    numbers = [ids[label.casefold()] for label in found.labels]
+    names = tuple(labels[number] for number in numbers)
+    return replace(found, label_ids=np.array(numbers, np.int32), labels=names)
 
 
 def add_ladders(

@@ -121,8 +121,13 @@ def teacher_of(card: ModelCard, registry: ModelRegistry) -> ModelCard:
         and other.digest != card.digest
         and wanted & {name.casefold() for name in other.classes}
     ]
-    best = max(others, key=lambda other: quality_of(other)[0], default=card)
-    return best if quality_of(best)[0] > quality_of(card)[0] - _WORSE else card
+
+    def quality(of: ModelCard, beside: ModelCard) -> float:
+        shared = set(map(str.casefold, of.classes)) & set(map(str.casefold, beside.classes))
+        return quality_of(of, sorted(shared))[0]
+
+    best = max(others, key=lambda other: quality(other, card), default=card)
+    return best if quality(best, card) > quality(card, best) - _WORSE else card
 
 
 class PictureLabeller:
@@ -151,15 +156,17 @@ class PictureLabeller:
         boxes, sure, labels = true
         right = np.full(len(found), np.nan if self._teacher is None else 0.0)
         height, width = picture.image.shape[:2]
+        spelling = {name.casefold(): name for name in self._model.card.classes}
         for said in picture.verdicts:
             box = np.array(said.box) * (width, height, width, height)
-            same = (_overlaps(boxes, box[None])[:, 0] >= _SAME) & (labels == said.label)
+            label = spelling.get(said.label.casefold(), said.label)
+            same = (_overlaps(boxes, box[None])[:, 0] >= _SAME) & (labels == label)
             boxes, sure, labels = boxes[~same], sure[~same], labels[~same]
             if said.verdict != "wrong":
                 boxes, sure = np.concatenate([boxes, box[None]]), np.append(sure, 1.0)
-                labels = np.append(labels, said.label)
+                labels = np.append(labels, label)
             near = _overlaps(found.boxes, box[None])[:, 0] >= _SAME
-            right[near & (np.array(found.labels, object) == said.label)] = 0.0
+            right[near & (np.array(found.labels, object) == label)] = 0.0
         missed = []
         overlaps = _overlaps(found.boxes, boxes)
         overlaps[np.array(found.labels, object)[:, None] != labels[None]] = 0

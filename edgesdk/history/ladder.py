@@ -169,7 +169,7 @@ class Alternatives:
         if key not in self._found:
             card = self._registry.resolve(reference)
             self._time(card)
-            wanted = set(classes or card.classes)
+            wanted = set(map(str.casefold, classes or card.classes))
             names = self._candidates(reference, card)
             self._found[key] = [name for name in names if self._serves(name, card, wanted)]
         return self._found[key]
@@ -191,7 +191,8 @@ class Alternatives:
     def _serves(self, name: str, instead_of: ModelCard, classes: set[str]) -> bool:
         try:
             other = self._registry.resolve(name)
-            able = other.task == instead_of.task and classes <= set(other.classes)
+            known = set(map(str.casefold, other.classes))
+            able = other.task == instead_of.task and classes <= known
             if not able or other.backbone is not None:
                 return False
             return self._time(other) < _SAVES * self._time(instead_of)
@@ -374,7 +375,8 @@ def _matches(one: Detections, other: Detections) -> int:
     shared = np.prod(np.maximum(sides, 0), axis=-1)
     areas = [np.prod(boxes[..., 2:] - boxes[..., :2], axis=-1) for boxes in (a, b)]
     overlap = shared / np.maximum(areas[0] + areas[1] - shared, 1e-9)
-    overlap[np.array(one.labels)[:, None] != np.array(other.labels)[None]] = 0
+    names = [np.array([label.casefold() for label in found.labels]) for found in (one, other)]
+    overlap[names[0][:, None] != names[1][None]] = 0
     count = 0
     while overlap.size and overlap.max() >= _OVERLAP:
         row, column = np.unravel_index(int(overlap.argmax()), overlap.shape)

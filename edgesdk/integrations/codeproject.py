@@ -112,7 +112,8 @@ def make_codeproject_app(
         return JSONResponse({"detections": detections, "error": answer.why or None})
 
     async def models(request: Request) -> JSONResponse:
-        names = await asyncio.to_thread(_names, registry)
+        # Blue Iris requests every model in this list, so it has only those that can answer.
+        names = await asyncio.to_thread(_names, registry, present=True)
         return JSONResponse({"success": True, "models": names, **_about("list")})
 
     async def status(request: Request) -> JSONResponse:
@@ -144,8 +145,9 @@ def make_codeproject_app(
     )
 
 
-def _names(registry: ModelRegistry) -> list[str]:
-    return [entry.name for entry in registry.list() if entry.card and entry.card.task == "detect"]
+def _names(registry: ModelRegistry, *, present: bool = False) -> list[str]:
+    detectors = [e for e in registry.list() if e.card and e.card.task == "detect"]
+    return [entry.name for entry in detectors if entry.present or not present]
 
 
 class _BoundedRequest(Request):

@@ -82,22 +82,29 @@ class IntegrationServers:
         return self._default
 
     def _fetch_default(self) -> None:
-        """Fetches and loads the model for clients that name none, for as long as it takes."""
+        """Fetches and loads the model for clients that name none, for as long as it takes.
+
+        Clients store no values here, so a fallback serves only until the preferred model arrives.
+        """
         pause = 5.0
         while True:
             try:
-                card = self._node.registry.resolve(self._config.model)
-                self._node.registry.pull([card])
+                obtained = self._node.registry.obtain(self._config.model)
                 self.detection.no_default = ""
-                self.detection.load(card)
-                self._default = card
-                return
+                self.detection.load(obtained.card)
+                if obtained.fallback and self._default is None:
+                    log.warning("%s The download is retried while serving.", obtained.fallback)
+                elif not obtained.fallback and self._default is not None:
+                    log.warning("HTTP clients are now served by %s", obtained.card.name)
+                self._default = obtained.card
+                if not obtained.fallback:
+                    return
             except EdgeError as error:
                 why = f"model {self._config.model} cannot be had: {error}"
                 if why != self._why_none:
                     log.warning("%s", why)
                 self._why_none = why
-                self.detection.no_default = why
+                self.detection.no_default = why if self._default is None else ""
             if self._closed.wait(pause):
                 return
             pause = min(2 * pause, 300.0)

@@ -21,6 +21,15 @@ MAX_LABEL_LENGTH = 256
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=100)]
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}$")]
 Text = Annotated[str, Meta(max_length=4096)]
+Address = Annotated[
+    str,
+    Meta(
+        pattern=r"^(https://[^/\s]+|http://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?"
+        r"|hf://[^/\s]+/[^/\s]+)/\S+$",
+        max_length=4096,
+        description="https://HOST/FILE or hf://OWNER/REPO@REVISION/FILE",
+    ),
+]
 Unit = Annotated[float, Meta(ge=0.0, le=1.0)]
 Positive = Annotated[float, Meta(gt=0.0)]
 Stride = Annotated[int, Meta(ge=1, le=4096)]
@@ -96,7 +105,11 @@ Outputs = dict[str, str | OutputTensor]
 
 
 class Variant(_Table, frozen=True):
-    """Describes the model in one format; its *inputs* and *outputs* replace the card's."""
+    """Describes the model in one format; its *inputs* and *outputs* replace the card's.
+
+    source: a member of a package, an HTTPS URL, or ``hf://OWNER/REPO@REVISION/FILE``. The ``.bin``
+    of an OpenVINO IR is expected beside the address of its ``.xml``.
+    """
 
     file: Text
     backend: str | Annotated[tuple[str, ...], Meta(min_length=1)]
@@ -104,7 +117,7 @@ class Variant(_Table, frozen=True):
     sha256: Sha256 | None = None
     inputs: tuple[InputTensor, ...] | None = None
     outputs: Outputs | None = None
-    source: PackageSource | None = None
+    source: PackageSource | Address | None = None
 
     @property
     def backends(self) -> tuple[str, ...]:
@@ -322,7 +335,8 @@ class CardDocument(_Table, frozen=True):
     quality: in [0, 1], of detectors the mAP 50-95 on COCO or on data of one's own, of classifiers
     the accuracy; requirements choose by it. backbone: the model whose outputs this one takes
     instead of pictures, of the task ``raw``: a name, or a card's path from this one. All heads on
-    one backbone share its work.
+    one backbone share its work. class_quality: AP 50-95 by class name, which requirements for these
+    classes use instead of *quality*. quality_source: who measured the figures, and on which data.
     """
 
     schema: Literal[1]
@@ -340,3 +354,5 @@ class CardDocument(_Table, frozen=True):
     golden: Golden | None = None
     quality: Unit | None = None
     backbone: Text | None = None
+    class_quality: Annotated[dict[str, Unit], Meta(max_length=MAX_LABELS)] = {}
+    quality_source: Text = ""

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import difflib
 import hashlib
 import logging
-import math
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -17,21 +16,33 @@ from typing import Literal
 import msgspec
 
 from edgesdk import toml
-from edgesdk.errors import CardError, EdgeError, ModelError, ModelNotFound, UsageError
-from edgesdk.inference.model_file import model_files
-from edgesdk.models.card import ModelCard, at_size, load_card, size_of
+from edgesdk.errors import (
+    CardError,
+    EdgeError,
+    ModelError,
+    ModelNotFound,
+    NetworkUnavailable,
+    UsageError,
+)
+from edgesdk.models.card import ModelCard, at_size, load_card
 from edgesdk.models.card_schema import PackageSource, Sha256
-from edgesdk.models.download import Download, Progress, fetch, locked, publish
+from edgesdk.models.choices import ChoiceStore, ModelChoices, read_choices, write_choices
+from edgesdk.models.download import Download, fetch, locked, publish
+from edgesdk.models.remote import TIMEOUT_S, Progress
+from edgesdk.models.requirements import TASKS as TASKS
+from edgesdk.models.requirements import RankedModel, missing_classes, rank_models
+from edgesdk.models.requirements import Requirements as Requirements
+from edgesdk.models.requirements import parse_requirements as parse_requirements
+from edgesdk.models.requirements import quality_of as quality_of
 
-TASKS = ("detect", "classify", "embed", "raw")
 CATALOGUE = Path(__file__).parent / "catalogue"
 MAX_REGISTRY_BYTES = 16 << 20
+FALLBACK_TIMEOUT_S = 5.0
+"""How long a publisher may be silent before a requirement falls back to another model."""
+_CLASSES_SHOWN = 16  # of COCO: the vehicles, and up to cat and dog
 _BACKBONES = 4
 """Models in a line, each on the outputs of the next, at most."""
-_IN_TIME_NS = 100_000_000
-"""Of a picture: few applications look at more than ten a second."""
 _SIZED = re.compile(r"(.+)@([1-9][0-9]{0,4})x([1-9][0-9]{0,4})")
-_FORM = '"detect, has class person, backend openvino, precision fp32, licence MIT"'
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +69,15 @@ class RegisteredModel:
         return self.card is not None and any(map(self.card.is_present, self.card.variants))
 
 
+@dataclass(frozen=True, slots=True)
+class ObtainedModel:
+    """Holds a model whose files are present. fallback: empty if it is the preferred model; else
+    says why that one is unavailable, and which classes are missing."""
+
+    card: ModelCard
+    fallback: str = ""
+
+
 class _Index(msgspec.Struct, forbid_unknown_fields=True):
     """The file of added cards: paths by name."""
 
@@ -76,7 +96,8 @@ class ModelRegistry:
         self.cache = Path(cache_dir) if cache_dir is not None else default_cache()
         self._models = self.cache / "models"
         self._index = self._models / "added.json"
-        self._told: set[str] = set()
+        self._told: set[tuple[str, str]] = set()
+        self._choices = ChoiceStore(self.cache, lambda: [e.name for e in self.list() if e.present])
 
     def list(self) -> Sequence[RegisteredModel]:
         """Lists everything known: added first, then the catalogue in its order of preference."""
@@ -94,6 +115,8 @@ class ModelRegistry:
 
         ``NAME@320x320`` is the model with an input of that width and height, where its file allows
         it. A model that takes another one's outputs comes with that one, as its ``backbone``.
+        Requirements mean their recorded choice (see :meth:`choosing`), else the best model. Nothing
+        is downloaded.
 
         :raises ModelNotFound: there is none; says what there is.
         :raises CardError: there is, and its card is wrong.
@@ -136,39 +159,190 @@ class ModelRegistry:
             return known[reference]
         if reference.startswith("sha256:"):
             return _by_fingerprint(reference, reference[7:].lower(), list(known.values()))
-        requirements = parse_requirements(reference)
-        if requirements is None:
+        if parse_requirements(reference) is None:
             raise ModelNotFound(f"there is no model {reference!r}; {_nearest(reference, known)}")
-        return self._choose(reference, requirements)
+        ranked = self._ranked(reference)
+        chosen = self._recorded(reference, ranked) or ranked[0]
+        self._announce(reference, chosen, ranked)
+        return chosen.card
 
-    def _choose(self, reference: str, requirements: Requirements) -> ModelCard:
-        """The best of the models that meet *requirements*, and a word on why, if it had a choice.
+    def is_requirement(self, reference: str) -> bool:
+        """Returns whether *reference* states requirements instead of naming one model."""
+        if reference.endswith((".toml", ".json")) or reference in self._read_index():
+            return False
+        return not _SIZED.fullmatch(reference) and parse_requirements(reference) is not None
 
-        One that is here comes before one to be pulled; then one that keeps up with a camera; then
-        the better one, in steps of 0.02; then the faster one; then one that the user added.
-        """
-        cards = [entry.card for entry in self.list() if entry.card is not None]
+    def _ranked(self, reference: str, *, earlier: bool = False) -> Sequence[RankedModel]:
+        """Ranks the models that meet *reference*. Raises ModelNotFound if there are none, unless
+        the ranking is that of an *earlier* release."""
+        requirements = parse_requirements(reference) or Requirements()
+        entries = self.list()
+        added = [e.card for e in entries if e.card and e.origin == "added"]
+        catalogue = [e.card for e in entries if e.card and e.origin == "catalogue"]
         speeds = _measured_speeds(self.cache / "speeds.json")
-        found: list[tuple[tuple[int, ...], str, ModelCard]] = []
-        for card in filter(requirements.met_by, cards):
-            measured = [speeds[s] for v in card.variants if (s := v.sha256 or "") in speeds]
-            here = any(map(card.is_present, card.variants))
-            quality, told = quality_of(card)
-            told += f", {min(measured) / 1e6:.1f} ms" if measured else ""
-            told += "" if here else ", to be pulled"
-            late = max(0, min(measured, default=0) - _IN_TIME_NS)
-            rank = not here, late, -round(quality / 0.02), min(measured, default=1 << 62)
-            found.append((rank, f"{card.name} ({told})", card))
-        if not found:
-            raise ModelNotFound(f"no model is {reference!r}; {requirements.nearest(cards)}")
-        (_, told, best), *others = sorted(found, key=lambda one: one[0])  # added ones are first
-        if others and reference not in self._told:
-            self._told.add(reference)
-            rest = ", ".join(other[1] for other in others[:5]) + (" ..." if others[5:] else "")
-            if _is_news(self.cache / "choices" / _digest(reference), best.name):
-                text = "%d models meet %r. The best is used: %s. The others: %s"
-                log.warning(text, len(found), reference, told, rest)
-        return best
+        ranked = rank_models(requirements, added, catalogue, speeds, earlier=earlier)
+        if not ranked and not earlier:
+            instead = requirements.nearest([*added, *catalogue])
+            raise ModelNotFound(f"no model is {reference!r}; {instead}")
+        return ranked
+
+    def _recorded(self, reference: str, ranked: Sequence[RankedModel]) -> RankedModel | None:
+        """Returns the model of *ranked* that applications already use for *reference*, if any."""
+        choices = self._choices.read()
+        name = choices.chosen.get(reference) or self._choices.earlier_choice(reference)
+        if not name and choices.inherited:
+            earlier = (one.card.name for one in self._ranked(reference, earlier=True))
+            name = next((name for name in earlier if name in choices.inherited), "")
+        found = next((one for one in ranked if one.card.name == name), None)
+        if name and found is None and self._is_news(reference, f"without {name}"):
+            log.warning("%r used %s, which was removed or no longer meets it", reference, name)
+        return found
+
+    def _is_news(self, reference: str, news: str) -> bool:
+        told = (reference, news) in self._told
+        self._told.add((reference, news))
+        return not told and self._choices.is_news(reference, news)
+
+    def _announce(self, reference: str, chosen: RankedModel, ranked: Sequence[RankedModel]) -> None:
+        """Logs which model is used if there was a choice: once, and again when that changes."""
+        best, *others = ranked
+        if not others or not self._is_news(reference, f"{chosen.card.name} {best.card.name}"):
+            return
+        if chosen is best:
+            rest = ", ".join(one.summary for one in others[:5]) + (" ..." if others[5:] else "")
+            text = "%d models meet %r. The best is used: %s. The others: %s"
+            log.warning(text, len(ranked), reference, best.summary, rest)
+        else:
+            text = (
+                "%r keeps %s, because stored values are keyed by the model. To switch to %s, run: "
+                "edgesdk models choose %r"
+            )
+            log.warning(text, reference, chosen.summary, best.summary, reference)
+
+    def obtain(
+        self, reference: str, progress: Progress | None = None, *, fallback: str | None = None
+    ) -> ObtainedModel:
+        """Returns the model that *reference* names, or the best one for its requirements, and pulls
+        it if necessary. Recorded choices are ignored: this is for work that stores no values.
+
+        If a download from a publisher fails or is silent for :data:`FALLBACK_TIMEOUT_S`,
+        requirements fall back to a model that is present or comes from a package registry, and a
+        name to the model *fallback*, if given.
+
+        :raises ModelError, NetworkUnavailable: as :meth:`resolve` and :meth:`pull` do.
+        """
+        if self.is_requirement(reference):
+            first, *others = self._ranked(reference)
+            others.sort(key=lambda one: not one.present)
+            usable = (one.card for one in others if one.present or not _from_publisher(one.card))
+            best, spare = first.card, next(usable, None)
+        else:
+            best, spare = self.resolve(reference), self.resolve(fallback) if fallback else None
+        if spare is None or not _from_publisher(best):
+            self._provide(best, progress)
+            return ObtainedModel(best)
+        try:
+            self._provide(best, progress, FALLBACK_TIMEOUT_S)
+            return ObtainedModel(best)
+        except (ModelError, NetworkUnavailable) as error:
+            why = f"{best.name} is unavailable, so {spare.name} is used instead ({error})."
+        self._provide(spare, progress)
+        if missing := missing_classes(best, spare):
+            more = f" and {len(missing) - _CLASSES_SHOWN} more" if missing[_CLASSES_SHOWN:] else ""
+            why += f" Missing classes: {', '.join(missing[:_CLASSES_SHOWN])}{more}."
+        return ObtainedModel(spare, why)
+
+    def _provide(
+        self, card: ModelCard, progress: Progress | None, timeout_s: float = TIMEOUT_S
+    ) -> None:
+        if not any(map(card.is_present, card.variants)):
+            self.pull([card], progress, timeout_s=timeout_s)
+
+    @contextmanager
+    def choosing(
+        self,
+        progress: Progress | None = None,
+        *,
+        copy: Path | None = None,
+        has_values: bool = False,
+    ) -> Iterator[Callable[[str], ModelCard]]:
+        """Yields a :meth:`resolve` for applications that are about to run.
+
+        A requirement without a recorded choice gets its model as by :meth:`obtain`. If the block
+        succeeds, all choices are recorded, and only :meth:`choose` changes them afterwards.
+
+        copy: a file outside the cache that also holds the choices, so that they outlive it.
+        has_values: the caller has stored values; without a copy, an earlier release stored them.
+        """
+        copied = None if copy is None else read_choices(copy)
+        chosen: dict[str, str] = {}
+
+        def resolve(reference: str) -> ModelCard:
+            sized = _SIZED.fullmatch(reference)
+            if sized:
+                return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
+            if reference not in chosen and self.is_requirement(reference):
+                name = copied.chosen.get(reference, "") if copied else ""
+                if has_values and copied is None:
+                    name = next((o.card.name for o in self._ranked(reference, earlier=True)), "")
+                chosen[reference] = self._choose_for_run(reference, name, progress)
+            return self.resolve(chosen.get(reference, reference))
+
+        yield resolve
+        try:
+            if not chosen.items() <= self._choices.read().chosen.items():
+                with self._choices.editing() as choices:
+                    choices.chosen |= chosen
+            before = copied.chosen if copied else {}
+            if copy is not None and (copied is None or not chosen.items() <= before.items()):
+                write_choices(copy, ModelChoices(chosen=before | chosen))
+        except ModelError as error:
+            log.warning("the choice of models was not recorded: %s", error)
+
+    def _choose_for_run(self, reference: str, used: str, progress: Progress | None) -> str:
+        """Returns a model's name. used: the one to keep if the cache has recorded none."""
+        ranked = self._ranked(reference)
+        kept = self._recorded(reference, ranked)
+        kept = kept or next((one for one in ranked if one.card.name == used), None)
+        if kept is not None:
+            self._announce(reference, kept, ranked)
+            return kept.card.name
+        obtained = self.obtain(reference, progress)
+        if obtained.fallback:
+            text = "%s To switch later, run: edgesdk models choose %r"
+            log.warning(text, obtained.fallback, reference)
+        else:
+            ranked = self._ranked(reference)
+            self._announce(reference, ranked[0], ranked)
+        return obtained.card.name
+
+    def choose(
+        self, requirement: str, model: str | None = None, progress: Progress | None = None
+    ) -> ModelCard:
+        """Pulls the *model* of that name, by default the best one, and records it as the choice
+        for *requirement*. Values stored by the previous model stay, but are not reused.
+
+        :raises UsageError: *requirement* is a name, or *model* does not meet it.
+        :raises ModelError, NetworkUnavailable: as :meth:`pull` does; the choice is unchanged.
+        """
+        if not self.is_requirement(requirement):
+            raise UsageError(
+                f'{requirement!r} is not a requirement; expected one like "detect, has class car"'
+            )
+        cards = {one.card.name: one.card for one in self._ranked(requirement)}
+        card = cards.get(model or next(iter(cards)))
+        if card is None:
+            raise UsageError(
+                f"{model!r} does not meet {requirement!r}; these do: {', '.join(cards)}"
+            )
+        self._provide(card, progress)
+        with self._choices.editing() as choices:
+            choices.chosen[requirement] = card.name
+        return card
+
+    def choices(self) -> dict[str, str]:
+        """Returns the recorded model names by requirement."""
+        return self._choices.read().chosen
 
     def add(self, path: Path | str) -> ModelCard:
         """Registers a card by its path, after checking it and the digests of the files it has.
@@ -183,6 +357,7 @@ class ModelRegistry:
         for variant in card.variants:
             if variant.source is None or card.is_present(variant):
                 card.check_file(variant)
+        self._choices.create()
         with locked(self._models, "added"):
             index = self._read_index()
             index[card.name] = str(card.path.resolve())
@@ -203,7 +378,13 @@ class ModelRegistry:
             del index[name]
             self._write_index(index)
 
-    def pull(self, cards: Sequence[ModelCard], progress: Progress | None = None) -> None:
+    def pull(
+        self,
+        cards: Sequence[ModelCard],
+        progress: Progress | None = None,
+        *,
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
         """Fetches what the variants of *cards* lack; see :func:`edgesdk.models.download.fetch`.
 
         :raises ModelNotFound: a file is missing and its card does not say where it can be had.
@@ -215,7 +396,9 @@ class ModelRegistry:
                     wanted.append(Download(card.file_of(variant), variant.sha256, variant.source))
                 else:
                     card.check_file(variant)
-        fetch(wanted, self.cache / "packages", progress)
+        if wanted:
+            self._choices.create()
+        fetch(wanted, self.cache / "packages", progress, timeout_s=timeout_s)
 
     def asset(self, name: str, progress: Progress | None = None) -> Path:
         """Returns the path of a video of the catalogue, fetched if need be.
@@ -260,19 +443,8 @@ class ModelRegistry:
         publish(iter([data]), hashlib.sha256(data).hexdigest(), self._index)
 
 
-def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-
-def _is_news(file: Path, name: str) -> bool:
-    """Returns whether *file* holds another name than this one, which it holds from now on."""
-    with contextlib.suppress(OSError):
-        if file.read_bytes() == name.encode():
-            return False
-    with contextlib.suppress(OSError):
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(name.encode())
-    return True
+def _from_publisher(card: ModelCard) -> bool:
+    return any(isinstance(variant.source, str) for variant in card.variants)
 
 
 class Asset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -295,68 +467,6 @@ def assets() -> dict[str, Asset]:
     """Returns the assets by name."""
     said = toml.loads((CATALOGUE / "assets.toml").read_text(encoding="utf-8"))
     return {a.name: a for a in msgspec.convert(said["assets"], list[Asset])}
-
-
-@dataclass(frozen=True, slots=True)
-class Requirements:
-    """Says what a model has to be; empty means any."""
-
-    task: str = ""
-    classes: tuple[str, ...] = ()
-    backend: str = ""
-    precision: str = ""
-    licence: str = ""
-
-    def met_by(self, card: ModelCard) -> bool:
-        names = {name.casefold() for name in card.classes}
-        # Who states requirements may hand over pictures, which a head cannot take.
-        return card.document.backbone is None and (
-            self.task in ("", card.task)
-            and all(c.casefold() in names for c in self.classes)
-            and self.licence.casefold() in ("", card.document.licence.casefold())
-            and any(
-                self.backend in ("", *v.backends) and self.precision in ("", v.precision)
-                for v in card.variants
-            )
-        )
-
-    def nearest(self, cards: Sequence[ModelCard]) -> str:
-        """Says what there is instead, in a few words."""
-        classes = sorted({name for card in cards for name in card.classes})
-        for wanted in self.classes:
-            if wanted.casefold() not in map(str.casefold, classes):
-                near = difflib.get_close_matches(wanted, classes, n=1)
-                hint = f"did you mean {near[0]!r}?" if near else "see: edgesdk models show NAME"
-                return f"none has a class {wanted!r}; {hint}"
-        some = [card.name for card in cards if self.task in ("", card.task)]
-        return f"to {self.task or 'look at'} there are: {', '.join(some[:8]) or 'none'}"
-
-
-def parse_requirements(text: str) -> Requirements | None:
-    """Reads *text* as requirements; returns None if it is a plain name.
-
-    :raises UsageError: it is meant as requirements and one of them is none.
-    """
-    parts = [part.strip() for part in text.split(",")]
-    if len(parts) == 1 and parts[0] not in TASKS and not parts[0].startswith("has class "):
-        return None
-    found: dict[str, str] = {}
-    classes = []
-    for part in parts:
-        word, _, rest = part.partition(" ")
-        if part in TASKS:
-            found["task"] = part
-        elif part.startswith("has class ") and part[10:].strip():
-            classes.append(part[10:].strip())
-        elif word in ("backend", "precision", "licence") and rest.strip():
-            found[word] = rest.strip()
-        else:
-            near = difflib.get_close_matches(part, [*TASKS, "has class"], n=1)
-            hint = f" (did you mean {near[0]!r}?)" if near else ""
-            raise UsageError(
-                f"the model {text!r} has the requirement {part!r}{hint}; they are written {_FORM}"
-            )
-    return Requirements(classes=tuple(classes), **found)
 
 
 _MOST = 4096
@@ -391,23 +501,6 @@ def _stamp(files: Sequence[Path]) -> list[object]:
         facts = os.stat(file) if file.exists() else None
         found.append(facts and (facts.st_mtime_ns, facts.st_size, facts.st_ino))
     return found
-
-
-def quality_of(card: ModelCard) -> tuple[float, str]:
-    """What the card declares, else a guess by the sizes of its input and file; and a word on it.
-
-    It is within 0.04 of what is published for YOLO11 of all sizes, YOLOX-nano and SSDLite.
-    """
-    said = card.document.quality
-    if said is not None:
-        return said, f"quality {said:g}"
-    variant = card.variants[0]
-    image = next(spec for spec in card.inputs_of(variant) if spec.constant is None)
-    size = sum(p.stat().st_size for p in model_files(card.file_of(variant)) if p.is_file())
-    if not size and variant.source is not None:
-        size = variant.source.size
-    guess = min(size_of(image)) / 2200 + 0.03 * math.log2(max(1.0, size / 2**20))
-    return min(guess, 0.6), f"quality about {guess:.2f}, guessed by its size"
 
 
 def _measured_speeds(path: Path) -> dict[str, int]:

@@ -13,6 +13,7 @@ import pytest
 from edgesdk.errors import CardError, ModelError, ModelNotFound, UsageError
 from edgesdk.models import ModelRegistry, default_cache, load_card
 from edgesdk.models.registry import CATALOGUE, assets, parse_requirements
+from edgesdk.models.requirements import PACKAGED
 from tests.waiting import PATIENCE
 
 CARD = """
@@ -56,7 +57,8 @@ def test_every_card_of_the_catalogue_is_whole_and_pinned() -> None:
         assert card.name == path.stem
         assert card.document.licence
         assert card.document.description
-        assert card.document.golden is not None
+        assert card.document.golden is not None or card.name not in PACKAGED
+        assert (card.document.quality is None) == (not card.document.quality_source)
         for variant in card.variants:
             assert variant.source is not None
             assert variant.sha256 is not None
@@ -120,7 +122,7 @@ def test_requirements_prefer_what_the_user_added(add: Callable[..., ModelRegistr
     registry = add()
     assert registry.resolve("detect, has class person").name == "mine"
     registry.remove("mine")
-    assert registry.resolve("detect, has class person").name == "person-ssdlite"
+    assert registry.resolve("detect, has class person").name == "yolox-nano"
 
 
 def test_requirements_choose_the_best_and_say_so_once(
@@ -141,10 +143,10 @@ def test_requirements_choose_the_best_and_say_so_once(
     for one in (registry, registry, ModelRegistry(registry.cache)):
         assert one.resolve("detect, has class person").name == "c-good-and-fast"
     (said,) = caplog.messages
-    assert "6 models meet 'detect, has class person'." in said
+    assert "9 models meet 'detect, has class person'." in said
     assert "The best is used: c-good-and-fast (quality 0.45, 5.0 ms)." in said
     assert "b-good (quality 0.45, 40.0 ms), a-poor (quality 0.2, 40.0 ms)" in said
-    assert "person-ssdlite (quality about 0.25, guessed by its size, to be pulled)" in said
+    assert "yolox-s (quality 0.405, to be pulled)" in said
 
 
 def test_an_added_card_hides_the_catalogues(add: Callable[..., ModelRegistry]) -> None:

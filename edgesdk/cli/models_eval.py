@@ -1,0 +1,179 @@
+"""Implements ``edgesdk models eval``: measures a detector on labelled images."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from typer import Argument, Option
+
+from edgesdk.cli.display import fetching, progress_display
+from edgesdk.cli.options import Json
+from edgesdk.errors import BackendError, BackendUnavailable, EdgeError, ModelError, UsageError
+from edgesdk.models import ModelRegistry
+from edgesdk.records import print_line
+
+if TYPE_CHECKING:
+    from edgesdk.models.evaluation import EvalTarget, ModelAccuracy
+
+_PLOTTED_CLASSES = 8
+
+
+def evaluate(
+    model: Annotated[str, Argument(help="A name, requirements, or a card's path.")],
+    dataset: Annotated[
+        Path, Argument(help="A COCO .json file, a YOLO data.yaml, or the dataset's folder.")
+    ],
+    images: Annotated[
+        Path | None, Option(metavar="DIR", help="The image folder, if it is not found.")
+    ] = None,
+    score: Annotated[
+        float | None, Option(help="The score threshold for recall; default: the card's.")
+    ] = None,
+    backend: Annotated[
+        list[str] | None, Option(metavar="NAME", help="Use only this backend; repeatable.")
+    ] = None,
+    limit: Annotated[
+        int | None, Option(min=1, metavar="N", help="Use only the first N images.")
+    ] = None,
+    threads: Annotated[
+        int, Option(min=0, max=1024, metavar="N", help="Inference threads; 0 uses all cores.")
+    ] = 0,
+    plot: Annotated[
+        Path | None,
+        Option(metavar="FILE", help="Write precision-recall curves to a .png, .svg or .pdf file."),
+    ] = None,
+    as_json: Json = False,
+    cache: Annotated[
+        Path | None, Option(help="The model cache; default: $XDG_CACHE_HOME/edgesdk.")
+    ] = None,
+) -> None:
+    """Measure a detector's mAP, recall and speed on labelled images.
+
+    Every variant runs on every device of this machine.
+    """
+    from edgesdk.models.dataset import read_dataset
+    from edgesdk.models.evaluation import check_evaluable, evaluate_model, targets_of
+
+    if score is not None and not 0 <= score <= 1:
+        raise UsageError(f"--score {score}: expected a number from 0 to 1")
+    pyplot = None if plot is None else _prepare_plot(plot)
+    registry = ModelRegistry(cache)
+    card = registry.resolve(model)
+    check_evaluable(card)
+    data = read_dataset(dataset, images, card.labels)
+    data = replace(data, images=data.images[:limit])
+    threshold: float = getattr(card.decode, "score", 0.0) if score is None else score
+    results: list[tuple[EvalTarget, ModelAccuracy]] = []
+    failures: list[tuple[EvalTarget, EdgeError]] = []
+    with progress_display(as_json) as tell:
+        if not any(map(card.is_present, card.variants)):
+            registry.pull([card], fetching(tell))
+        for target in targets_of(card, backend or ()):
+            progress = partial(tell, f"evaluating {_title(target)}")
+            try:
+                accuracy = evaluate_model(
+                    card, target, data, score=threshold, threads=threads, progress=progress
+                )
+                results.append((target, accuracy))
+            except (ModelError, BackendError) as error:
+                failures.append((target, error))
+    if failures and not results:
+        raise failures[0][1]
+    if not results:
+        able = ", ".join(dict.fromkeys(name for v in card.variants for name in v.backends))
+        which = f"none of {', '.join(backend)}" if backend else "no backend here"
+        text = f"{which} runs {card.name}, which is for {able}; see: edgesdk doctor"
+        raise BackendUnavailable(text, reason="package")
+    objects = sum(one.objects for one in results[0][1].classes)
+    if as_json:
+        about = {"path": str(data.source), "format": data.format, "images": len(data.images)}
+        print_line(
+            {
+                "schema": 1,
+                "command": "models eval",
+                "name": card.name,
+                "dataset": about | {"objects": objects},
+                "score": threshold,
+                "results": [_where(target) | asdict(accuracy) for target, accuracy in results],
+                "failures": [_where(target) | {"error": str(error)} for target, error in failures],
+            }
+        )
+    else:
+        print(f"{card.name} on {data.source}: {len(data.images)} images, {objects} objects\n")
+        print(*_report(results, threshold), sep="\n")
+        for target, failure in failures:
+            print(f"failed: {_title(target)}: {failure}")
+    if plot is not None:
+        _plot(pyplot, results, plot)
+
+
+def _where(target: EvalTarget) -> dict[str, Any]:
+    return {"file": target.variant.file, "backend": target.backend.name, "device": target.device}
+
+
+def _title(target: EvalTarget) -> str:
+    return f"{target.variant.file} with {target.backend.name} on {target.device}"
+
+
+def _report(results: list[tuple[EvalTarget, ModelAccuracy]], score: float) -> list[str]:
+    """Returns a table of the classes with columns for each target, then one of the targets."""
+    recall = f"recall@{score:g}"
+    first = results[0][1]
+    numbers = [f" [{n}]" if results[1:] else "" for n in range(1, len(results) + 1)]
+    by_class = [["class", "objects", *(f"{h}{n}" for n in numbers for h in ("AP", "AP50", recall))]]
+    for row in zip(*(accuracy.classes for _, accuracy in results), strict=True):
+        figures = (f"{figure:.3f}" for one in row for figure in (one.ap, one.ap50, one.recall))
+        name = "".join(filter(str.isprintable, row[0].name))
+        if row[0].known:
+            by_class.append([name, str(row[0].objects), *figures])
+    by_target = [["variant and device", "precision", "mAP", "mAP50", recall, "ms/image"]]
+    for number, (target, one) in zip(numbers, results, strict=True):
+        means = (f"{figure:.3f}" for figure in (one.map, one.map50, one.recall))
+        title = f"{number} {_title(target)}".strip()
+        by_target.append([title, one.precision, *means, f"{one.milliseconds:.1f}"])
+    lines = [*_aligned(by_class), "", *_aligned(by_target)]
+    if unknown := [one.name for one in first.classes if not one.known]:
+        some = ", ".join(map(repr, unknown[:8])) + (" ..." if unknown[8:] else "")
+        lines.append(
+            f"\nThe model lacks {len(unknown)} of the {len(first.classes)} classes, which count as "
+            f"0: {some}\nmAP of the others: {first.map_known:.3f}"
+        )
+    return lines
+
+
+def _aligned(rows: list[list[str]]) -> list[str]:
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    return ["  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
+
+
+def _prepare_plot(file: Path) -> Any:
+    """Returns pyplot. Raises UsageError before the evaluation if the plot cannot be made."""
+    from edgesdk.cli.plan_output import load_pyplot
+
+    if file.suffix.lower() not in (".png", ".svg", ".pdf"):
+        raise UsageError(f"--plot {file}: expected a file name that ends in .png, .svg or .pdf")
+    return load_pyplot()
+
+
+def _plot(pyplot: Any, results: list[tuple[EvalTarget, ModelAccuracy]], file: Path) -> None:
+    """Draws a panel for each target: the most frequent classes, and the mean of all."""
+    import numpy as np
+
+    from edgesdk.cli.plan_output import save_figure
+
+    recall = np.linspace(0, 1, 101)
+    with pyplot.rc_context({"text.parse_math": False}):  # class names are the user's text
+        size = 6 * len(results), 5
+        figure, panels = pyplot.subplots(1, len(results), figsize=size, squeeze=False)
+        for panel, (target, accuracy) in zip(panels[0], results, strict=True):
+            for one in [one for one in accuracy.classes if one.known][:_PLOTTED_CLASSES]:
+                panel.plot(recall, one.curve, linewidth=1, label=f"{one.name} {one.ap50:.2f}")
+            mean = np.mean([one.curve for one in accuracy.classes] or [[0.0] * len(recall)], axis=0)
+            panel.plot(recall, mean, "k", linewidth=2.5, label=f"all classes {accuracy.map50:.2f}")
+            panel.set(xlabel="recall", ylabel="precision at IoU 0.5", xlim=(0, 1), ylim=(0, 1.02))
+            panel.set_title(_title(target), fontsize="medium")
+            panel.legend(title="AP50", fontsize="small")
+        save_figure(figure, file.parent, file.name)

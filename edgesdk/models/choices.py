@@ -1,0 +1,109 @@
+"""Records which model each requirement resolves to.
+
+Operator ids, and so stored values, depend on the model. Once an application has run, its
+requirement therefore keeps that model until the user chooses another one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from edgesdk.errors import ModelError
+from edgesdk.files import write_atomically
+from edgesdk.models.download import locked, storage_error
+from edgesdk.stores import check_document
+
+_FORMAT = 1
+_MAX_BYTES = 16 << 20
+
+
+class ModelChoices(msgspec.Struct, kw_only=True):
+    """Holds the recorded choices.
+
+    chosen: model names by requirement, exactly as the application writes it. inherited: the models
+    that an earlier release had installed; its applications may have used them without a record.
+    """
+
+    schema: int = _FORMAT
+    chosen: dict[str, str] = {}
+    inherited: list[str] = []
+
+
+def read_choices(file: Path) -> ModelChoices | None:
+    """Returns None if there is no *file*. Raises ModelError if it is damaged or too new."""
+    check_document(file, _FORMAT, ModelError)
+    try:
+        with file.open("rb") as stream:
+            return msgspec.json.decode(stream.read(_MAX_BYTES), type=ModelChoices)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise ModelError(f"{file} cannot be read: {error.strerror}") from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ModelError(
+            f"{file} is damaged ({error}); delete it, and choose again with edgesdk models choose"
+        ) from None
+
+
+def write_choices(file: Path, choices: ModelChoices) -> None:
+    """Replaces *file* atomically. Raises ModelError."""
+    try:
+        write_atomically(file, msgspec.json.format(msgspec.json.encode(choices)), durable=True)
+    except OSError as error:
+        raise storage_error(error, file) from None
+
+
+class ChoiceStore:
+    """Keeps the choices of one *cache*. Safe to use from threads and processes.
+
+    installed: returns the names of the models whose files are present. This release writes the
+    store before it installs any, so those present in a cache without a store are inherited.
+    """
+
+    def __init__(self, cache: Path, installed: Callable[[], list[str]]) -> None:
+        self._cache, self._installed = cache, installed
+        self._file = cache / "choices.json"
+
+    def read(self) -> ModelChoices:
+        """Raises as :func:`read_choices`."""
+        return read_choices(self._file) or ModelChoices(inherited=self._installed())
+
+    def create(self) -> None:
+        """Writes the store if there is none; call it before installing a model."""
+        if not self._file.exists():
+            # A cache that cannot be written fails at the installation, which has more to say.
+            with suppress(ModelError), self.editing():
+                pass
+
+    @contextmanager
+    def editing(self) -> Iterator[ModelChoices]:
+        """Yields the choices, and stores what the caller changes. Raises ModelError."""
+        with locked(self._cache, "choices"):
+            choices = self.read()
+            yield choices
+            write_choices(self._file, choices)
+
+    def earlier_choice(self, requirement: str) -> str:
+        """Returns the model that release 9540f5f last announced for *requirement*, if any. It did
+        so only when several models met the requirement."""
+        with suppress(OSError), self._note("choices", requirement).open("rb") as file:
+            return file.read(256).decode(errors="replace")
+        return ""
+
+    def is_news(self, requirement: str, news: str) -> bool:
+        """Returns whether *news* differs from what was last logged about *requirement*."""
+        file = self._note("announced", requirement)
+        with suppress(OSError):
+            if file.read_bytes() == news.encode():
+                return False
+        with suppress(OSError):
+            write_atomically(file, news.encode())
+        return True
+
+    def _note(self, folder: str, requirement: str) -> Path:
+        return self._cache / folder / hashlib.sha256(requirement.encode()).hexdigest()[:16]

@@ -1,0 +1,244 @@
+"""Downloads model files from HTTPS addresses, the Hugging Face Hub, or a mirror.
+
+Proxies and certificate authorities come from the environment, as httpx reads them. The functions
+here transfer bytes only: :mod:`edgesdk.models.download` checks digests and publishes files.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic
+from typing import TYPE_CHECKING
+from urllib.parse import quote, unquote, urlsplit
+
+from edgesdk.errors import EdgeError, ModelError, ModelNotFound, NetworkUnavailable, UsageError
+from edgesdk.redaction import redact
+
+if TYPE_CHECKING:
+    import httpx
+
+Progress = Callable[[str, int, int | None], None]
+"""Receives what is being fetched, the bytes so far, and the bytes in all if that is known."""
+
+MIRROR_VARIABLE = "EDGESDK_MODEL_MIRROR"
+MAX_FILE_BYTES = 2 << 30
+TIMEOUT_S = 30.0
+
+_LOOPBACK = ("localhost", "127.0.0.1", "::1")
+_POLL_S = 0.1
+_MAX_RESUMES = 20
+_SEGMENT = r"[A-Za-z0-9][A-Za-z0-9._-]*"
+_HUB = re.compile(rf"hf://({_SEGMENT}/{_SEGMENT})(?:@({_SEGMENT}))?(?:/(.*))?")
+_REMEDY = f"check the network and HTTPS_PROXY, or set {MIRROR_VARIABLE} to a mirror or a folder"
+
+
+@dataclass(frozen=True, slots=True)
+class HubAddress:
+    """Names a Hugging Face repository and optionally a file: ``hf://OWNER/REPO[@REV][/FILE]``."""
+
+    repository: str
+    revision: str = "main"
+    file: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> HubAddress:
+        """Raises UsageError if *text* is malformed."""
+        found = _HUB.fullmatch(text)
+        file = (found[3] or "") if found else ""
+        if (
+            found is None
+            or not file.isprintable()
+            or (file and {"", ".", ".."} & {*file.split("/")})
+        ):
+            raise UsageError(f"{text!r}: expected hf://OWNER/REPO[@REVISION][/FILE]")
+        return cls(found[1], found[2] or "main", file)
+
+    def __str__(self) -> str:
+        return f"hf://{self.repository}@{self.revision}/{self.file}"
+
+
+def hub_endpoint() -> str:
+    """Returns the Hub's base URL: ``$HF_ENDPOINT``, as in Hugging Face's own clients."""
+    return (os.environ.get("HF_ENDPOINT") or "https://huggingface.co").rstrip("/")
+
+
+def url_of(source: str) -> str:
+    """Returns the URL of a file's *source*. Raises UsageError unless the source is an ``hf://``
+    file, an HTTPS URL, or an HTTP URL on loopback."""
+    if source.startswith("hf://"):
+        hub = HubAddress.parse(source)
+        if not hub.file:
+            raise UsageError(f"{source!r} names no file: expected hf://OWNER/REPO@REVISION/FILE")
+        return f"{hub_endpoint()}/{hub.repository}/resolve/{hub.revision}/{quote(hub.file)}"
+    if not _is_protected(source):
+        raise UsageError(f"{redact(source)!r}: expected https://HOST/FILE or hf://OWNER/REPO/FILE")
+    return source
+
+
+def _is_protected(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        host, _ = parts.hostname, parts.port  # the port is validated when it is read
+    except ValueError:
+        return False
+    return bool(host) and (
+        parts.scheme == "https" or (parts.scheme == "http" and host in _LOOPBACK)
+    )
+
+
+def mirrored(target: Path) -> list[str]:
+    """Returns where the configured mirror may have *target*; nothing if there is no mirror.
+
+    The first place follows the cache's layout, so a copy of its ``models`` folder is a mirror.
+    """
+    mirror = os.environ.get(MIRROR_VARIABLE, "").strip()
+    if not mirror:
+        return []
+    names = [f"{target.parent.name}/{target.name}", target.name]
+    if mirror.startswith(("http://", "https://")):
+        return [f"{mirror.rstrip('/')}/{quote(name)}" for name in names]
+    folder = unquote(mirror[7:]) if mirror.startswith("file://") else mirror
+    return [os.path.abspath(os.path.join(os.path.expanduser(folder), name)) for name in names]
+
+
+def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = TIMEOUT_S) -> None:
+    """Completes the file *partial* from *place*, a URL or an absolute path.
+
+    A download continues after the bytes that *partial* already has, and again after a broken
+    connection as long as each attempt brings more. timeout_s: limits the time to the response's
+    headers, including name resolution and redirects, and each silence after them.
+
+    :raises NetworkUnavailable: the host cannot be reached, or the connection broke.
+    :raises ModelNotFound: the file is not there, or access was refused.
+    :raises ModelError: it is larger than :data:`MAX_FILE_BYTES`.
+    :raises OSError: *partial* cannot be written.
+    """
+    if place.startswith("/"):
+        if not (os.path.isfile(place) and os.access(place, os.R_OK)):
+            raise ModelNotFound(f"there is no readable file {place}")
+        _check_size(place, os.path.getsize(place))
+        shutil.copyfile(place, partial)
+        return
+    for left in reversed(range(_MAX_RESUMES)):
+        before = _size(partial)
+        try:
+            return _append(place, partial, progress, timeout_s)
+        except NetworkUnavailable:
+            if not left or _size(partial) <= before:
+                raise
+
+
+def read_document(url: str, limit: int) -> bytes:
+    """Returns a response of at most *limit* bytes. Raises as :func:`transfer` does."""
+    data = bytearray()
+    with _response(url, 0, TIMEOUT_S, lambda: None) as response:
+        _check_status(url, response)
+        for block in response.iter_raw():
+            data += block
+            if len(data) > limit:
+                raise ModelError(f"{_shown(url)} sent more than {limit} bytes")
+    return bytes(data)
+
+
+def _append(url: str, partial: Path, progress: Progress, timeout_s: float) -> None:
+    name, done = unquote(urlsplit(url).path.rpartition("/")[2]), _size(partial)
+    with _response(url, done, timeout_s, lambda: progress(name, done, None)) as response:
+        if done and response.status_code == 416:  # complete already, or the digest will differ
+            return
+        _check_status(url, response)
+        if not response.headers.get("content-range", "").startswith(f"bytes {done}-"):
+            done = 0  # the server ignored the range
+        length = response.headers.get("content-length", "")
+        total = done + int(length) if length.isdecimal() else None
+        _check_size(url, total or 0)
+        with partial.open("ab" if done else "wb") as file:
+            for block in response.iter_raw():
+                done += len(block)
+                _check_size(url, done)
+                file.write(block)
+                progress(name, done, total)
+
+
+@contextmanager
+def _response(
+    url: str, offset: int, timeout_s: float, waiting: Callable[[], None]
+) -> Iterator[httpx.Response]:
+    """Opens *url* from byte *offset*. Calls *waiting*, which may cancel, until the headers come."""
+    import httpx
+
+    headers = {"Accept-Encoding": "identity", **({"Range": f"bytes={offset}-"} if offset else {})}
+    if url.startswith(f"{hub_endpoint()}/") and (token := os.environ.get("HF_TOKEN", "").strip()):
+        headers["Authorization"] = f"Bearer {token}"  # httpx drops it on a redirect to another host
+
+    def refuse_downgrade(request: httpx.Request) -> None:
+        if _is_protected(url) and not _is_protected(str(request.url)):
+            raise ModelNotFound(f"{_shown(url)} redirects to an address without HTTPS")
+
+    hooks = {"request": [refuse_downgrade]}
+    try:
+        with httpx.Client(timeout=timeout_s, follow_redirects=True, event_hooks=hooks) as client:
+            request = client.build_request("GET", url, headers=headers)
+            yield _send(client, request, timeout_s, waiting)
+    except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
+        # The last two come from proxy settings that httpx cannot use.
+        why = redact(str(error)) or type(error).__name__
+        if isinstance(error, httpx.TimeoutException):
+            why = f"no response within {timeout_s:g} s"
+        raise NetworkUnavailable(f"cannot download {_shown(url)}: {why}; {_REMEDY}") from None
+
+
+def _send(
+    client: httpx.Client, request: httpx.Request, timeout_s: float, waiting: Callable[[], None]
+) -> httpx.Response:
+    """Sends in a thread: name resolution has no timeout, and each address of a host its own."""
+    import httpx
+
+    sent: Future[httpx.Response] = Future()
+
+    def send() -> None:
+        try:
+            sent.set_result(client.send(request, stream=True))
+        except Exception as error:
+            sent.set_exception(error)
+
+    threading.Thread(target=send, name="download", daemon=True).start()
+    deadline = monotonic() + timeout_s
+    while not wait([sent], _POLL_S).done:
+        waiting()
+        if monotonic() > deadline:
+            raise httpx.ConnectTimeout("")
+    return sent.result()
+
+
+def _check_status(url: str, response: httpx.Response) -> None:
+    status = response.status_code
+    if status in (200, 206):
+        return
+    kind: type[EdgeError] = NetworkUnavailable if status == 429 or status >= 500 else ModelNotFound
+    remedy = "try again later" if kind is NetworkUnavailable else "check the address"
+    if status in (401, 403):
+        on_hub = url.startswith(f"{hub_endpoint()}/")
+        remedy = "check the name, or set HF_TOKEN for a private model" if on_hub else _REMEDY
+    raise kind(f"cannot download {_shown(url)}: HTTP status {status}; {remedy}")
+
+
+def _check_size(place: str, size: int) -> None:
+    if size > MAX_FILE_BYTES:
+        raise ModelError(f"{_shown(place)} is larger than {MAX_FILE_BYTES >> 20} MiB")
+
+
+def _size(file: Path) -> int:
+    return file.stat().st_size if file.exists() else 0
+
+
+def _shown(url: str) -> str:
+    """Returns *url* without credentials and without its query, which may hold a signature."""
+    return redact(url.partition("?")[0])

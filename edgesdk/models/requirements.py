@@ -1,0 +1,164 @@
+"""Parses model requirements, and ranks the models that meet them."""
+
+from __future__ import annotations
+
+import difflib
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from edgesdk.errors import UsageError
+from edgesdk.inference.model_file import model_files
+from edgesdk.models.card import ModelCard, size_of
+from edgesdk.models.card_schema import PackageSource
+
+TASKS = ("detect", "classify", "embed", "raw")
+DEFAULT_DETECTOR = "yolox-nano"
+PACKAGED = ("person-ssdlite", "face-blazeface", "objects-ssd", "text-angle")
+"""The catalogue's models that come from package registries: all that earlier releases had."""
+
+_IN_TIME_NS = 100_000_000  # few applications process more than 10 frames per second
+_QUALITY_STEP = 0.02
+_FORM = '"detect, has class person, backend openvino, precision fp32, licence MIT"'
+
+
+@dataclass(frozen=True, slots=True)
+class Requirements:
+    """Says what a model has to be; empty means any."""
+
+    task: str = ""
+    classes: tuple[str, ...] = ()
+    backend: str = ""
+    precision: str = ""
+    licence: str = ""
+
+    def met_by(self, card: ModelCard) -> bool:
+        names = {name.casefold() for name in card.classes}
+        # Who states requirements may hand over pictures, which a head cannot take.
+        return card.document.backbone is None and (
+            self.task in ("", card.task)
+            and all(c.casefold() in names for c in self.classes)
+            and self.licence.casefold() in ("", card.document.licence.casefold())
+            and any(
+                self.backend in ("", *v.backends) and self.precision in ("", v.precision)
+                for v in card.variants
+            )
+        )
+
+    def nearest(self, cards: Sequence[ModelCard]) -> str:
+        """Says what there is instead, in a few words."""
+        classes = sorted({name for card in cards for name in card.classes})
+        for wanted in self.classes:
+            if wanted.casefold() not in map(str.casefold, classes):
+                near = difflib.get_close_matches(wanted, classes, n=1)
+                hint = f"did you mean {near[0]!r}?" if near else "see: edgesdk models show NAME"
+                return f"none has a class {wanted!r}; {hint}"
+        some = [card.name for card in cards if self.task in ("", card.task)]
+        return f"to {self.task or 'look at'} there are: {', '.join(some[:8]) or 'none'}"
+
+
+def parse_requirements(text: str) -> Requirements | None:
+    """Reads *text* as requirements; returns None if it is a plain name.
+
+    :raises UsageError: it is meant as requirements and one of them is none.
+    """
+    parts = [part.strip() for part in text.split(",")]
+    if len(parts) == 1 and parts[0] not in TASKS and not parts[0].startswith("has class "):
+        return None
+    found: dict[str, str] = {}
+    classes = []
+    for part in parts:
+        word, _, rest = part.partition(" ")
+        if part in TASKS:
+            found["task"] = part
+        elif part.startswith("has class ") and part[10:].strip():
+            classes.append(part[10:].strip())
+        elif word in ("backend", "precision", "licence") and rest.strip():
+            found[word] = rest.strip()
+        else:
+            near = difflib.get_close_matches(part, [*TASKS, "has class"], n=1)
+            hint = f" (did you mean {near[0]!r}?)" if near else ""
+            raise UsageError(
+                f"the model {text!r} has the requirement {part!r}{hint}; they are written {_FORM}"
+            )
+    return Requirements(classes=tuple(classes), **found)
+
+
+@dataclass(frozen=True, slots=True)
+class RankedModel:
+    """Holds a model that meets a requirement. summary: its name, quality and speed, for the log."""
+
+    card: ModelCard
+    present: bool
+    summary: str
+
+
+def rank_models(
+    requirements: Requirements,
+    added: Sequence[ModelCard],
+    catalogue: Sequence[ModelCard],
+    speeds: Mapping[str, int],
+    *,
+    earlier: bool = False,
+) -> list[RankedModel]:
+    """Returns the models that meet *requirements*, the best first.
+
+    A present model precedes one to be pulled; then one that keeps up with a camera; then the more
+    accurate one, in steps of 0.02; then the faster one; then one that the user added. The default
+    detector is pulled in preference to a packaged model or a larger download.
+
+    speeds: nanoseconds per inference, by a file's SHA-256. earlier: rank as release 9540f5f did,
+    which had only the packaged models and no figures for them.
+    """
+    if earlier:
+        catalogue = [card for card in catalogue if card.name in PACKAGED]
+    found: list[tuple[tuple[int, ...], RankedModel]] = []
+    for card in filter(requirements.met_by, [*added, *catalogue]):
+        measured = [speeds[s] for v in card.variants if (s := v.sha256 or "") in speeds]
+        present = any(map(card.is_present, card.variants))
+        quality, text = quality_of(card, () if earlier else requirements.classes)
+        if earlier and card in catalogue:
+            quality, text = _guessed_quality(card)
+        text += f", {min(measured) / 1e6:.1f} ms" if measured else ""
+        text += "" if present else ", to be pulled"
+        late = max(0, min(measured, default=0) - _IN_TIME_NS)
+        key = not present, late, -round(quality / _QUALITY_STEP), min(measured, default=1 << 62)
+        found.append((key, RankedModel(card, present, f"{card.name} ({text})")))
+    ranked = [one for _, one in sorted(found, key=lambda item: item[0])]
+    best = ranked[0] if ranked else None
+    if best and best.card in catalogue and (best.card.name in PACKAGED or not best.present):
+        ranked.sort(key=lambda one: one.present or one.card.name != DEFAULT_DETECTOR)
+    return ranked
+
+
+def quality_of(card: ModelCard, classes: Sequence[str] = ()) -> tuple[float, str]:
+    """Returns a model's quality in [0, 1], and a description of the figure.
+
+    It is the mean AP of *classes* if the card has all of those, else the card's ``quality``, else
+    an estimate.
+    """
+    by_class = {name.casefold(): ap for name, ap in card.document.class_quality.items()}
+    figures = [by_class[name.casefold()] for name in classes if name.casefold() in by_class]
+    if figures and len(figures) == len(classes):
+        mean = sum(figures) / len(figures)
+        return mean, f"{' and '.join(classes)} AP {mean:.2f}"
+    declared = card.document.quality
+    return _guessed_quality(card) if declared is None else (declared, f"quality {declared:g}")
+
+
+def _guessed_quality(card: ModelCard) -> tuple[float, str]:
+    """Estimates from the sizes of the input and the file: within 0.04 of what is published for
+    YOLO11 of all sizes, YOLOX-nano and SSDLite."""
+    variant = card.variants[0]
+    image = next(spec for spec in card.inputs_of(variant) if spec.constant is None)
+    size = sum(p.stat().st_size for p in model_files(card.file_of(variant)) if p.is_file())
+    if not size and isinstance(variant.source, PackageSource):
+        size = variant.source.size
+    guess = min(size_of(image)) / 2200 + 0.03 * math.log2(max(1.0, size / 2**20))
+    return min(guess, 0.6), f"quality about {guess:.2f}, guessed by its size"
+
+
+def missing_classes(wanted: ModelCard, used: ModelCard) -> list[str]:
+    """Returns the classes of *wanted* that *used* lacks, in the order of their ids."""
+    known = {name.casefold() for name in used.classes}
+    return [name for name in wanted.classes if name.casefold() not in known]
