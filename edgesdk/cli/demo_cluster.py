@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.cli.demo_scenes import SCENES, Scene
+from edgesdk.cli.demo_scenes import MODEL, MODEL_VARIABLE, SCENES, Scene
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.listen import free_port
 from edgesdk.records import DemoHalf, ResultRecord
@@ -61,6 +61,8 @@ class DemoCluster:
         from edgesdk.cluster.status import MemberStatus, StatusCollector
 
         self.real, self.cache, self._web = real, cache, web
+        self.model = MODEL
+        """The name of the detector; set it before :meth:`start`."""
         self.agents: list[DemoAgent] = []
         self.newest: dict[str, MemberStatus] = {}
         self.reachable: set[str] = set()
@@ -158,7 +160,7 @@ class DemoCluster:
                 stderr=log,
                 cwd=agent.folder,
                 start_new_session=True,  # Ctrl-C is for the demo, which then asks its agents
-                env={**os.environ, "NO_COLOR": "1"},
+                env={**os.environ, "NO_COLOR": "1", MODEL_VARIABLE: self.model},
             )
 
     def _write_config(self, agent: DemoAgent) -> None:
@@ -177,7 +179,7 @@ class DemoCluster:
         if not self.real:
             service = f"{scene.service_ms}ms"
             tables["emulated"] = {"name": service}
-            tables["emulated.models.person-ssdlite"] = {"base": service}
+            tables[f"emulated.models.{self.model}"] = {"base": service}
         if self._web is not None and agent is self.agents[0]:
             tables["web"] = {"listen": self._web}
         lines = ["schema = 1"]

@@ -6,6 +6,7 @@ stands still. So the frames are real ones, and when they come is known.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -17,6 +18,9 @@ from numpy.typing import NDArray
 import edgesdk as edge
 
 MODEL = "person-ssdlite"
+"""The detector if the default one cannot be downloaded."""
+MODEL_VARIABLE = "EDGESDK_DEMO_MODEL"
+"""Passes the detector that the demo has obtained to its nodes."""
 
 
 # Few frames, on slow accelerators: what they are emulated with has to leave a machine of two cores
@@ -25,7 +29,8 @@ MODEL = "person-ssdlite"
 def people(camera: edge.Camera) -> dict[str, object]:
     """Counts the people in view, and those seen so far."""
     moving = camera.sample(fps=5).gate(threshold=0.004)
-    tracks = moving.detect(MODEL, classes=["person"], score=0.5).track(high=0.5, start=0.6)
+    found = moving.detect(os.environ.get(MODEL_VARIABLE, MODEL), classes=["person"], score=0.5)
+    tracks = found.track(high=0.5, start=0.6)
     return {"tracks": tracks, "people": tracks.count()}
 
 

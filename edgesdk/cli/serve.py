@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import re
 import socket
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -65,12 +66,28 @@ def serve_command(
         ),
     ] = None,
     install: Install = False,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model",
+            metavar="MODEL",
+            help="The detector for HTTP clients: a name, requirements or a card's path. "
+            "Default: the best one that is installed, or yolox-nano.",
+        ),
+    ] = None,
+    tiles: Annotated[
+        bool,
+        typer.Option(
+            "--tiles", help="Split large images of HTTP clients into tiles, to find small objects."
+        ),
+    ] = False,
 ) -> None:
     """Detect for Frigate, Blue Iris, Agent DVR and others, with every box that joins."""
     from edgesdk.cluster.pki_authority import Authority
     from edgesdk.config import load_config
 
     _check_format(pool_folder())
+    model = None if model is None else _checked_detector(model)
     if install:
         check_installable()
     _check_port(restarts=install)
@@ -93,10 +110,16 @@ def serve_command(
             "http": http,
             "authority": "authority",
         }
-        | ({"mqtt": mqtt} if mqtt else {}),
+        | ({"mqtt": mqtt} if mqtt else {})
+        | ({"model": model} if model else {})
+        | ({"tiles": True} if tiles else {}),
     )
     served = load_config(folder / "node.toml").serve  # the owner's settings count more than ours
     assert served is not None
+    for key, given in (("model", model), ("tiles", tiles)):
+        if given and getattr(served, key) != given:
+            where = f"[serve] of {folder / 'node.toml'}"
+            print(f"warning: --{key} is ignored because {where} sets {key}", file=sys.stderr)
 
     def greet() -> None:
         token = _ask_for_token(authority)
@@ -108,6 +131,19 @@ def serve_command(
         print(f"\nIt starts again with this machine. {_SERVICE}")
     else:
         run_agent(folder / "node.toml", for_owners=True, started=lambda agent: greet())
+
+
+def _checked_detector(reference: str) -> str:
+    """Returns *reference* as the agent can resolve it from any folder. Raises ModelError or
+    UsageError unless it means a detector."""
+    from edgesdk.models import ModelRegistry
+
+    cache = _tables(pool_folder() / "node.toml").get("node", {}).get("cache")
+    registry = ModelRegistry(pool_folder() / Path(str(cache)).expanduser() if cache else None)
+    card = registry.resolve(reference)
+    if card.task != "detect":
+        raise UsageError(f"--model {reference}: its task is {card.task}; expected a detector")
+    return str(card.path.resolve()) if reference.endswith((".toml", ".json")) else reference
 
 
 def _greeting(endpoints: list[str], http: str, token: str) -> str:

@@ -27,6 +27,7 @@ from edgesdk import __version__
 from edgesdk.capture.jpeg import read_header
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.detection import Answer
+from edgesdk.models.requirements import PACKAGED
 from edgesdk.runtime.request import ImageRegion
 
 if TYPE_CHECKING:
@@ -112,8 +113,7 @@ def make_codeproject_app(
         return JSONResponse({"detections": detections, "error": answer.why or None})
 
     async def models(request: Request) -> JSONResponse:
-        # Blue Iris requests every model in this list, so it has only those that can answer.
-        names = await asyncio.to_thread(_names, registry, present=True)
+        names = await asyncio.to_thread(_names, registry, offered=True)
         return JSONResponse({"success": True, "models": names, **_about("list")})
 
     async def status(request: Request) -> JSONResponse:
@@ -145,9 +145,11 @@ def make_codeproject_app(
     )
 
 
-def _names(registry: ModelRegistry, *, present: bool = False) -> list[str]:
+def _names(registry: ModelRegistry, *, offered: bool = False) -> list[str]:
+    """Lists the detectors. offered: without a publisher's model that has not been pulled, because
+    Blue Iris requests every model that is offered."""
     detectors = [e for e in registry.list() if e.card and e.card.task == "detect"]
-    return [entry.name for entry in detectors if entry.present or not present]
+    return [e.name for e in detectors if not offered or e.present or e.name in PACKAGED]
 
 
 class _BoundedRequest(Request):

@@ -73,9 +73,12 @@ class ChoiceStore:
         """Raises as :func:`read_choices`."""
         return read_choices(self._file) or ModelChoices(inherited=self._installed())
 
+    def exists(self) -> bool:
+        return self._file.exists()
+
     def create(self) -> None:
         """Writes the store if there is none; call it before installing a model."""
-        if not self._file.exists():
+        if not self.exists():
             # A cache that cannot be written fails at the installation, which has more to say.
             with suppress(ModelError), self.editing():
                 pass

@@ -264,6 +264,7 @@ class ModelRegistry:
         progress: Progress | None = None,
         *,
         copy: Path | None = None,
+        update_copy: bool = True,
         has_values: bool = False,
     ) -> Iterator[Callable[[str], ModelCard]]:
         """Yields a :meth:`resolve` for applications that are about to run.
@@ -272,9 +273,11 @@ class ModelRegistry:
         succeeds, all choices are recorded, and only :meth:`choose` changes them afterwards.
 
         copy: a file outside the cache that also holds the choices, so that they outlive it.
-        has_values: the caller has stored values; without a copy, an earlier release stored them.
+        has_values: the caller has stored values. If neither the cache nor the copy has choices, an
+        earlier release stored them, and requirements resolve as they did there.
         """
         copied = None if copy is None else read_choices(copy)
+        earlier = has_values and copied is None and not self._choices.exists()
         chosen: dict[str, str] = {}
 
         def resolve(reference: str) -> ModelCard:
@@ -283,7 +286,7 @@ class ModelRegistry:
                 return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
             if reference not in chosen and self.is_requirement(reference):
                 name = copied.chosen.get(reference, "") if copied else ""
-                if has_values and copied is None:
+                if earlier:
                     name = next((o.card.name for o in self._ranked(reference, earlier=True)), "")
                 chosen[reference] = self._choose_for_run(reference, name, progress)
             return self.resolve(chosen.get(reference, reference))
@@ -294,7 +297,7 @@ class ModelRegistry:
                 with self._choices.editing() as choices:
                     choices.chosen |= chosen
             before = copied.chosen if copied else {}
-            if copy is not None and (copied is None or not chosen.items() <= before.items()):
+            if copy is not None and update_copy and not chosen.items() <= before.items():
                 write_choices(copy, ModelChoices(chosen=before | chosen))
         except ModelError as error:
             log.warning("the choice of models was not recorded: %s", error)

@@ -53,6 +53,23 @@ def open_sessions(registry: ModelRegistry, config: NodeConfig, *, parallel: int 
     )
 
 
+def download_progress(
+    progress: Progress, cancel: threading.Event
+) -> Callable[[str, int, int | None], None]:
+    """Returns a download's callback, which reports to *progress* or raises Cancelled."""
+
+    def tell(what: str, done: int, total: int | None) -> None:
+        _check(cancel)
+        progress(f"fetching {what}", done / total if total else None)
+
+    return tell
+
+
+def _check(cancel: threading.Event) -> None:
+    if cancel.is_set():
+        raise Cancelled("stopped before the first frame")
+
+
 def prepare_models(
     plan: ExecutionPlan,
     load: Callable[..., KnownModel],
@@ -68,22 +85,13 @@ def prepare_models(
     A *standing* node's models are loaded for every batch size: who will want them is not known yet.
     Raises ModelError, BackendError, Cancelled, NetworkUnavailable; what was loaded stays loaded.
     """
-
-    def check() -> None:
-        if cancel.is_set():
-            raise Cancelled("stopped before the first frame")
-
-    def tell(what: str, done: int, total: int | None) -> None:
-        check()
-        progress(f"fetching {what}", done / total if total else None)
-
     cards = {o.card_digest or "": o.model for o in plan.operators if isinstance(o.model, ModelCard)}
     missing = [card for card in cards.values() if not any(map(card.is_present, card.variants))]
     if missing:
-        registry.pull(missing, tell)
+        registry.pull(missing, download_progress(progress, cancel))
     loaded = {}
     for digest, card in cards.items():
-        check()
+        _check(cancel)
         progress(f"loading {card.name}", None)
         loaded[digest] = load(
             card,
