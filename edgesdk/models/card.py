@@ -24,7 +24,6 @@ from edgesdk.inference import ModelFile
 from edgesdk.inference.model_file import fingerprint
 from edgesdk.models.card_schema import (
     MAX_LABEL_LENGTH,
-    MAX_LABELS,
     AnchorFree,
     BoxesAndScores,
     CardDocument,
@@ -42,6 +41,7 @@ from edgesdk.models.card_schema import (
     Variant,
     YoloAnchors,
 )
+from edgesdk.models.labels import parse_labels
 from edgesdk.toml import read_text
 from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, dotted, read_struct
@@ -439,18 +439,4 @@ def _read_labels(root: Path, name: str) -> dict[int, str]:
         raise CardError(f"there is no such file in {root}")
     if not path.is_file():  # a pipe would be waited for
         raise CardError("not a regular file")
-    return parse_labels(read_text(path, most_mib=8, expected="a label file"))
-
-
-def parse_labels(text: str) -> dict[int, str]:
-    """Reads ids and names, ``id name`` on each line, or a name alone, which has ids from 0. Raises
-    CardError when there are none or too many."""
-    rows = [line.strip() for line in text.rstrip().splitlines()]
-    if not rows:
-        raise CardError("empty: expected one label a line")
-    if len(rows) > MAX_LABELS:
-        raise CardError(f"more than {MAX_LABELS} lines")
-    split = [row.replace(":", " ", 1).split(None, 1) for row in rows if row]
-    if all(len(parts) == 2 and parts[0].isascii() and parts[0].isdigit() for parts in split):
-        return {int(parts[0]): parts[1].strip() for parts in split}
-    return dict(enumerate(rows))
+    return parse_labels(read_text(path, most_mib=8, expected="a label file"), str(path))

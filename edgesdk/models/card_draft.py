@@ -22,7 +22,7 @@ from edgesdk.inference import (
     open_session,
 )
 from edgesdk.inference.backend import first_device
-from edgesdk.models.card import parse_labels
+from edgesdk.models.labels import parse_labels
 from edgesdk.models.metadata import ExportedFacts, facts_of, metadata_beside
 from edgesdk.models.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.postprocess.outputs import real_values

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.errors import CardError
-from edgesdk.models.card import parse_labels
+from edgesdk.models.labels import parse_labels
 
 _MAX_TEXT = 8 << 20
 _RESIZE = {

@@ -1,0 +1,333 @@
+"""Parses label files as training tools and people write them.
+
+The format is recognised by content. A card's digest covers its labels, so a plain list of names and
+a list of ``id name`` pairs must always parse to the same table.
+"""
+
+from __future__ import annotations
+
+import ast
+import csv
+import json
+import logging
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import pairwise
+from pathlib import PurePath
+from typing import Any
+
+from edgesdk.errors import CardError
+from edgesdk.models.card_schema import MAX_LABELS
+
+log = logging.getLogger(__name__)
+
+_Pairs = list[tuple[int, str]]
+
+# Keys and column headings, the preferred one first.
+_TABLE_KEYS = (
+    *("names", "id2label", "labels", "classes", "class_names", "label_list", "categories"),
+    *("labelMap", "label_map", "label2id"),
+)
+_NAME_KEYS = (
+    *("displayname", "name", "classname", "labelname", "categoryname", "names", "label"),
+    *("class", "category", "labels", "classes"),
+)
+_ID_KEYS = ("id", "classid", "labelid", "categoryid", "index", "classindex", "idx", "number", "")
+
+_ID = re.compile(r"-?[0-9]{1,9}")
+_ID_FIRST = re.compile(r"([0-9]{1,9})(?:\s*[:=]\s*|\s+-\s+|[.)]?\s+)(\S.*)")
+_ID_LAST = re.compile(r"(.*[^\s:=])[\s:=]{1,80}([0-9]{1,9})")
+_QUOTED = re.compile(r"""(["'])(.+)\1,?""")
+_REMARK = re.compile(r"\s#\s.*")
+_LITERAL = re.compile(r"""(?:\w+\s*=\s*)?(\{\s*["'0-9}]|\[\s*["'{\]])""")
+_YAML_KEY = re.compile(rf"(?:{'|'.join(_TABLE_KEYS)})\s*:")
+_SETTING = re.compile(r"(?:nc|path|train|val|valid|classes|names)\s*[:=]|<\?xml|<\w+>.*</")
+_PBTXT_ITEM = re.compile(r"item\s*:?\s*\{")
+_PBTXT_TOKEN = re.compile(r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|#.*|[{}]|[^\s:,;{}"'#]+""")
+_FORMATS = "one name per line, `id name` pairs, CSV, data.yaml, pbtxt or JSON"
+
+
+def parse_labels(text: str, file: str = "") -> dict[int, str]:
+    """Returns class names by id. Ids count from 0 where *text* has none.
+
+    file: the file's name, for warnings; its suffix resolves what the content leaves ambiguous.
+
+    :raises CardError: the text is malformed, repeats an id, or has no labels or too many.
+    """
+    rows = [line.strip() for line in text.removeprefix("\ufeff").rstrip().splitlines()]
+    if len(rows) > 10 * MAX_LABELS:
+        raise CardError(f"more than {10 * MAX_LABELS} lines")
+    pairs = _parse(text.removeprefix("\ufeff"), rows, file)
+    if not pairs:
+        raise CardError(f"empty: expected {_FORMATS}")
+    if len(pairs) > MAX_LABELS:
+        raise CardError(f"more than {MAX_LABELS} labels")
+    labels: dict[int, str] = {}
+    for number, name in pairs:
+        if labels.setdefault(number, name) != name:
+            raise CardError(
+                f"the id {number} is both {labels[number]!r} and {name!r}: give each class its own"
+            )
+    return labels
+
+
+def _parse(text: str, rows: list[str], file: str) -> _Pairs:
+    suffix = PurePath(file).suffix.lower()
+    if sum(len(row) == 1 for row in rows) > 0.9 * len(rows) > 9:
+        return list(enumerate(rows))  # a text recogniser's alphabet: # and [ are classes
+    content = [row for row in rows if row and not row.startswith("#")]
+    if not content:
+        return _names(rows, file)
+    joined = "\n".join(content)
+    if _PBTXT_ITEM.match(joined):
+        return _pbtxt(text)
+    if literal := _LITERAL.match(joined):
+        return _table(_literal(joined[literal.start(1) :]))
+    is_yaml = any(map(_YAML_KEY.match, content)) or all(row.startswith("- ") for row in content)
+    if is_yaml or content[0] == "---":
+        return _table(_yaml(text))
+    if setting := next(filter(_SETTING.match, content), None):
+        raise CardError(f"{setting[:60]!r} is a setting, not a class: expected {_FORMATS}")
+    content = [_REMARK.sub("", row).rstrip() for row in content]
+    return (
+        _columns(content, is_csv=suffix in (".csv", ".tsv"))
+        or _numbered(content)
+        or _names(rows, file)
+    )
+
+
+def _names(rows: list[str], file: str) -> _Pairs:
+    """Parses one name per line. A blank line reserves an id, unless it is only layout."""
+    comments = _comments(rows)
+    names: list[str] = []
+    after_comment = False
+    for at, row in enumerate(rows):
+        if at in comments:
+            while names and not names[-1]:
+                names.pop()
+        elif row or not after_comment:
+            names.append(_unquoted(_REMARK.sub("", row).rstrip()))
+        after_comment = at in comments or (after_comment and not row)
+    if len(names) > 3 and all(names[::2]) and not any(names[1::2]):  # double-spaced
+        names = names[::2]
+    if "" in names:
+        _warn_of_blank(file or "label file", names.index(""))
+    return list(enumerate(names))
+
+
+def _comments(rows: Sequence[str]) -> set[int]:
+    """Returns the indices of comments among names, of which some may begin with #: ``#8 screw``."""
+    marked = [at for at, row in enumerate(rows) if row.startswith("#")]
+    first = next((at for at, row in enumerate(rows) if row and not row.startswith("#")), 0)
+    found = {
+        at
+        for at in marked
+        if re.match(r"#+\s|##", rows[at]) or (at < first and re.match(r"#\D", rows[at]))
+    }
+    return found | {at for at in marked if rows[at] == "#" and found}
+
+
+@lru_cache(maxsize=64)  # a card is loaded many times
+def _warn_of_blank(file: str, number: int) -> None:
+    log.warning(
+        "%s: a blank line reserves the class id %d and shifts the names after it; "
+        "delete the line if that is not intended",
+        file,
+        number,
+    )
+
+
+def _unquoted(name: str) -> str:
+    quoted = _QUOTED.fullmatch(name)
+    return quoted[2] if quoted else name
+
+
+def _numbered(rows: list[str]) -> _Pairs:
+    """Parses ``id name`` or ``name id`` on every row; returns nothing for other rows."""
+    if len(rows) > 1 and _heading(rows[0].split())[0] is not None:
+        rows = rows[1:]
+    matches = list(map(_ID_FIRST.fullmatch, rows))
+    pairs = [(int(match[1]), _unquoted(match[2])) for match in matches if match]
+    if len(pairs) == len(rows):
+        return pairs
+    if 2 * len(pairs) > len(rows) and _is_numbering(pairs):
+        odd = rows[matches.index(None)]
+        raise CardError(f"{odd[:60]!r} has no id, unlike the other lines: add one, or # before it")
+    last = [
+        (int(match[2]), _unquoted(match[1])) for match in map(_ID_LAST.fullmatch, rows) if match
+    ]
+    return last if len(last) == len(rows) and _is_numbering(last) else []
+
+
+def _is_numbering(pairs: _Pairs) -> bool:
+    """Tells ids from numbers that are part of a name, as in ``Class 1`` or ``5 mph``."""
+    ids = sorted(number for number, _ in pairs)
+    distinct = len({name.removesuffix("s") for _, name in pairs}) == len(pairs)
+    consecutive = all(b == a + 1 for a, b in pairwise(ids))
+    return distinct and consecutive and ids[0] in (0, 1) and len(ids) > ids[0] + 1
+
+
+def _key(text: object) -> str:
+    return re.sub(r"[\s_-]", "", str(text).lower())
+
+
+def _heading(cells: Iterable[object]) -> tuple[int | None, int | None]:
+    """Returns the columns of the id and of the name; both are None unless one names classes."""
+    keys = list(map(_key, cells))
+    name = next((keys.index(key) for key in _NAME_KEYS if key in keys), None)
+    number = next((keys.index(key) for key in _ID_KEYS if key in keys), None)
+    return (None if name is None else number), name
+
+
+def _columns(rows: list[str], *, is_csv: bool) -> _Pairs:
+    """Parses delimited text; returns nothing for other rows, such as ``tench, Tinca tinca``."""
+    if re.fullmatch(r"sep=.", rows[0]) and len(rows) > 1:  # Excel's hint
+        rows = rows[1:]
+    sample = rows[:50]
+    delimiter = max("\t;,|", key=lambda mark: sum(mark in row for row in sample))
+    try:
+        parsed = csv.reader(rows, delimiter=delimiter, skipinitialspace=True)
+        table = [cells for row in parsed if any(cells := [cell.strip() for cell in row])]
+    except csv.Error as error:
+        if is_csv:
+            raise CardError(f"malformed CSV: {error}") from None
+        return []
+    if not table or not (is_csv or 2 * sum(len(row) > 1 for row in table) > len(table)):
+        return []
+    if len(rows) == 1 and not any(map(_ID.fullmatch, table[0])) and not _ID_FIRST.match(rows[0]):
+        return list(enumerate(filter(None, table[0])))  # all names on one line
+    return _under_heading(table) or _without_heading(table, is_csv=is_csv)
+
+
+def _under_heading(table: list[list[str]]) -> _Pairs:
+    """Parses a table whose heading names the columns; returns nothing for another."""
+    # Title rows may precede a heading that has an id column.
+    with_id = (
+        at
+        for at, row in enumerate(table[:5])
+        if (column := _heading(row)[0]) is not None and _is_id_column(table[at + 1 :][:1], column)
+    )
+    at = next(with_id, 0)
+    heading = table[at]
+    number, name = _heading(heading)
+    if name is None or any(map(_ID.fullmatch, heading)):
+        return []
+    body = [row for row in table[at + 1 :] if row != heading]
+    if number is None or not _is_id_column(body[:1], number):
+        number = next((i for i in range(len(heading)) if i != name and _counts(body, i)), None)
+    return _cells(body, number, name)
+
+
+def _counts(table: list[list[str]], column: int) -> bool:
+    """Tells a column of ids from one of other integers, such as instances per class."""
+    return _is_id_column(table, column) and min(int(row[column]) for row in table) in (0, 1)
+
+
+def _without_heading(table: list[list[str]], *, is_csv: bool) -> _Pairs:
+    for number, name in ((0, 1), (1, 0)):
+        for body in (table, table[1:]):  # the second without an unknown heading
+            if _is_id_column(body, number) and all(len(row) > 1 for row in body):
+                return _cells(body, number, name) if body is table or len(body) > 1 else []
+    numbered = [len(row) > 1 and bool(_ID.fullmatch(row[0])) for row in table]
+    if 2 * sum(numbered) > len(table):
+        return _cells(table, 0, 1)
+    if is_csv and any(any(row[1:]) for row in table):
+        raise CardError("cannot tell which column holds the names: add the heading `id,name`")
+    return [(i, row[0]) for i, row in enumerate(table)] if is_csv and len(table[0]) > 1 else []
+
+
+def _is_id_column(table: list[list[str]], column: int) -> bool:
+    return bool(table) and all(len(row) > column and _ID.fullmatch(row[column]) for row in table)
+
+
+def _cells(table: list[list[str]], number: int | None, name: int) -> _Pairs:
+    pairs = []
+    for at, row in enumerate(table):
+        has_id = number is None or _is_id_column([row], number)
+        if not has_id or len(row) <= name or not row[name]:
+            shown = ",".join(row)[:60]
+            raise CardError(
+                f"the row {shown!r} lacks an integer id or a name: correct or delete it"
+            )
+        pairs.append((at if number is None else int(row[number]), row[name]))
+    return pairs
+
+
+def _literal(text: str) -> Any:
+    """Parses JSON, or a Python list or dict as scripts print them."""
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        with suppress(ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+            return ast.literal_eval(text)
+        raise CardError(f"malformed JSON: {error}") from None
+
+
+def _yaml(text: str) -> Any:
+    import yaml
+
+    try:
+        # BaseLoader builds only strings, lists and dicts: the classes `no` and `on` stay names.
+        return yaml.load(text, yaml.BaseLoader)  # noqa: S506
+    except (yaml.YAMLError, RecursionError) as error:
+        raise CardError(f"malformed YAML: {' '.join(str(error).split())}") from None
+
+
+def _table(document: Any) -> _Pairs:
+    """Finds the labels in a parsed JSON or YAML document."""
+    if isinstance(document, dict):
+        tables = (document.get(key) for key in _TABLE_KEYS)
+        document = next((one for one in tables if isinstance(one, list | dict)), document)
+    if isinstance(document, list):
+        return [_entry(at, entry) for at, entry in enumerate(document)]
+    if isinstance(document, dict):
+        if all(map(_is_id, document)):
+            return [_entry(int(key), entry) for key, entry in document.items()]
+        if all(map(_is_id, document.values())) and "nc" not in document:
+            return [(int(number), str(name)) for name, number in document.items()]
+    keys = ", ".join(_TABLE_KEYS[:4])
+    raise CardError(f"no class names: expected a list or a mapping, alone or under one of {keys}")
+
+
+def _is_id(value: object) -> bool:
+    return isinstance(value, int | str) and _ID.fullmatch(str(value)) is not None
+
+
+def _entry(number: int, entry: Any) -> tuple[int, str]:
+    """Returns the id and name of one entry, whose position or key is *number*."""
+    if isinstance(entry, dict):
+        id_at, name_at = _heading(entry)
+        values = list(entry.values())
+        if id_at is not None and _is_id(values[id_at]):
+            number = int(values[id_at])
+        entry = None if name_at is None else values[name_at]
+    elif isinstance(entry, list) and len(entry) == 2:  # Keras: a WordNet id and the name
+        number, entry = int(entry[0]) if _is_id(entry[0]) else number, entry[1]
+    if not isinstance(entry, str | int):
+        raise CardError(f"class {number} has no name: expected text, or an object with `name`")
+    return number, str(entry).strip()
+
+
+def _pbtxt(text: str) -> _Pairs:
+    """Parses a label map of the TensorFlow Object Detection API."""
+    items: list[dict[str, str]] = []
+    depth, key = 0, ""
+    for word in (match[0] for match in _PBTXT_TOKEN.finditer(text)):
+        if word in ("{", "}"):
+            depth, key = depth + (1 if word == "{" else -1), ""
+            if depth < 0:
+                break
+            if word == "{" and depth == 1:
+                items.append({})
+        elif depth == 1 and not word.startswith("#"):  # deeper ids are those of key points
+            if key:
+                items[-1][key] = re.sub(r"""\\(["'\\])""", r"\1", _unquoted(word))
+            key = "" if key else word
+    if depth:
+        raise CardError("malformed pbtxt: the braces do not match; is the file complete?")
+    for at, item in enumerate(items):
+        if not _is_id(item.get("id")):
+            raise CardError(f"item {at + 1} of the label map has no integer id: add one")
+    return [_entry(int(item["id"]), item) for item in items]
