@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
-from edgesdk import deprecated
-
 __all__ = [
     "AdmissionRefused",
     "BackendError",
@@ -351,6 +349,8 @@ class _CacheInvalid(BackendError):
 if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name: str) -> object:
+        from edgesdk import deprecated  # late, since every command's start would pay for it
+
         if name != "CacheInvalid":
             return deprecated.module_attribute(__name__, name)
         # Not its replacement: `except CacheInvalid` would then catch every backend error.
