@@ -349,6 +349,8 @@ class _CacheInvalid(BackendError):
 if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name: str) -> object:
+        if name == "__path__":  # asked by each ``from edgesdk.errors import``
+            raise AttributeError(name)
         from edgesdk import deprecated  # late, since every command's start would pay for it
 
         if name != "CacheInvalid":

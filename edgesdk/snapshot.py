@@ -52,6 +52,7 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     codec: str | None = None
     damaged: int = 0
     dropped_full: int = 0
+    unrecorded: int = 0
     decode_errors: int = 0
     """Deprecated: equal to *damaged*."""
 

@@ -61,7 +61,14 @@ def forget(
         if dry_run or not planned:
             return
         _confirm()
-    _show(camera, forget_span(archive, folders, *span), span, done=True)
+    try:
+        erased = forget_span(archive, folders, *span)
+    except OSError as error:
+        raise HistoryError(
+            f"{error.filename}: {error.strerror}; the span is not completely deleted. Repeat the "
+            "command where the folder can be written"
+        ) from None
+    _show(camera, erased, span, done=True)
 
 
 def _folders(

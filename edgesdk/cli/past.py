@@ -105,8 +105,8 @@ def run_over(
     Broken off, it takes its results back from *out*: what was computed is kept, and the same
     command goes on where it was.
     """
-    from edgesdk.history.node_history import PastHistory
     from edgesdk.history.past import node_of_the_past, share_done
+    from edgesdk.history.past_history import PastHistory
 
     before = out.stat().st_size if out is not None and out.is_file() else 0
     made: list[Node] = []
@@ -162,7 +162,8 @@ def _helpers(
 ) -> list[Helpers]:
     """Asks the members of this machine's cluster to work off a part of the past, from its end on:
     for one application, of which they have the file too."""
-    from edgesdk.history.node_history import PastHistory, read_note
+    from edgesdk.history.node_history import read_note
+    from edgesdk.history.past_history import PastHistory
 
     note = None if config is None else read_note(config)
     history, plan = node.inference.history, node.plan

@@ -1,4 +1,4 @@
-"""Lets a node remember what it computes, and take from the past what was computed already."""
+"""Connects a running node to its history folder, and lets later commands find that folder."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
 from edgesdk.durations import DiskSpace, parse_space
@@ -29,7 +27,7 @@ from edgesdk.history.housekeeping import Housekeeper
 from edgesdk.history.ownership import HISTORY_VERSION, CameraFolders, RetentionSettings, owner_id
 from edgesdk.history.query import OF_ITS_OWN
 from edgesdk.history.results import HistorySink
-from edgesdk.history.values import StoredValue, ValueReader, ValueWriter
+from edgesdk.history.values import StoredValue, ValueWriter
 from edgesdk.records import Provenance
 from edgesdk.runtime.node_spec import node_name, state_directory
 from edgesdk.sinks import Sink
@@ -42,8 +40,6 @@ _LATE_NS = 600_000_000_000
 _PACKED = 24
 _TEND_SECONDS, _SWEEP_SECONDS = 10.0, 300.0
 _DISK_SECONDS, _CLOSE_SECONDS = 8.0, 1.0
-# A run over recordings has no deadline, and what it computed should not be lost.
-_PAST_CLOSE_SECONDS = 15.0
 # Idle work begins so long after the start, and then so often.
 _FIRST_SECONDS, _WORK_SECONDS = 600.0, 3600.0
 # `-m` would put the working directory first in the path.
@@ -51,8 +47,6 @@ _IDLE_WORK = (
     "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.history.idle_work import main; main()"
 )
-# Frames of one camera that are under way together, at most.
-_UNDER_WAY = 64
 
 
 class BlankHistory:
@@ -294,73 +288,6 @@ class LiveHistory(BlankHistory):
         )
         words = [str(self.root), msgspec.json.encode(said).decode()]
         return subprocess.Popen([sys.executable, "-c", _IDLE_WORK, *words])
-
-
-class PastHistory(BlankHistory):
-    """Gives a run over the past the values that are stored, and keeps those that it computes.
-
-    ``gates``: by camera, the gates whose decisions are all stored. ``work``: by camera, what the
-    pictures up to each one take. ``rows``: by camera, its selection, of which others may work off
-    a part meanwhile. ``taken`` counts the values that needed no inference, ``left_out`` the
-    pictures that live runs did not come to and that are not looked at now.
-    """
-
-    def __init__(self, root: Path) -> None:
-        self.taken = self.left_out = 0
-        self.gates: dict[str, frozenset[str]] = {}
-        self.work: dict[str, NDArray[np.int64]] = {}
-        self.rows: dict[str, NDArray[np.void]] = {}
-        self._at: dict[str, int] = {}
-        self._root = root
-        self._writer = ValueWriter(self.folder, live=False)
-        # A run that is broken off goes on where it was.
-        self.keep, self.keep_gate = self._writer.keep, self._writer.keep_gate
-        self._readers: dict[str, ValueReader] = {}
-
-    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
-        """Returns what *operator* made of the *count* pictures of a frame; None if nobody knows."""
-        frame = info.incarnation, info.sequence
-        found = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
-        self.taken += found is not None
-        if found is None and self._is_blank(camera, info):
-            self._writer.delete(camera, operator, info)
-            raise HistoryError("its stored value is damaged; ask again, and it is computed anew")
-        return found
-
-    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
-        """Returns whether a gate let a frame pass; None if it has to look."""
-        if operator not in self.gates.get(camera, ()) and not self._is_blank(camera, info):
-            return None
-        frame = info.incarnation, info.sequence
-        return self._reader(camera).gate(operator, frame, info.capture_utc_ns)
-
-    def close(self) -> None:
-        """Writes what waits, and closes what was read. Idempotent."""
-        self._writer.close(_PAST_CLOSE_SECONDS)
-        for reader in self._readers.values():
-            reader.close()
-
-    def folder(self, camera: str) -> Path:
-        """Returns where the past of *camera* is."""
-        return self._root / camera
-
-    def _is_blank(self, camera: str, info: FrameInfo) -> bool:
-        """Returns whether the picture was not decoded: all that is asked of it is stored."""
-        rows = self.rows.get(camera)
-        if rows is None:
-            return False
-        frame = info.incarnation, info.sequence
-        # They come in order, but for those that wait for an earlier stage.
-        for at in range(max(0, self._at.get(camera, 0) - _UNDER_WAY), len(rows)):
-            if (rows[at]["incarnation"], rows[at]["sequence"]) == frame:
-                self._at[camera] = at
-                return not rows[at]["decode"]
-        return False
-
-    def _reader(self, camera: str) -> ValueReader:
-        if camera not in self._readers:
-            self._readers[camera] = ValueReader(self._root / camera)
-        return self._readers[camera]
 
 
 _NOTE = "history.json"

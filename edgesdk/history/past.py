@@ -22,7 +22,7 @@ from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.archive import HOUR_NS, Archive
-from edgesdk.history.node_history import PastHistory
+from edgesdk.history.past_history import PastHistory
 from edgesdk.history.values import ValueReader
 from edgesdk.runtime import Node
 from edgesdk.runtime.model_manager import Progress, no_progress

@@ -135,6 +135,7 @@ def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, d
             "frames": feed.frames if feed else status.frames,
             "restarts": status.restarts,
             "damaged": status.damaged,
+            "unrecorded": status.unrecorded,
         },
     )
 
@@ -159,7 +160,6 @@ def _camera_summary(node: Node, camera: str) -> CameraSummary:
         fps=round(told["frames"] / node.seconds, 2) if node.seconds else 0.0,
         incarnations=feed.incarnations if feed else 0,
         codec=status.codec,
-        unrecorded=status.unrecorded,
     )
 
 

@@ -101,6 +101,7 @@ def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
         ("damaged", "damaged", "Pictures that were damaged or cut off."),
         ("decode_errors", "damaged", "Deprecated: use edgesdk_camera_damaged_total."),
         ("ring_full", "dropped_full", "Frames lost since readers held all slots."),
+        ("unrecorded", "unrecorded", "Frames that should have been recorded and were not."),
     ):
         rows = [((name,), getattr(camera, field)) for name, camera in cameras]
         yield _counter(f"camera_{metric}", what, ["camera"], rows)

@@ -1,0 +1,85 @@
+"""Gives a run over recordings the stored values, and stores those that it computes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import HistoryError
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.history.node_history import BlankHistory
+from edgesdk.history.values import StoredValue, ValueReader, ValueWriter
+
+# Frames of one camera that are under way together, at most.
+_UNDER_WAY = 64
+# Such a run has no deadline, and what it computed should not be lost.
+_CLOSE_SECONDS = 15.0
+
+
+class PastHistory(BlankHistory):
+    """Gives a run over the past the values that are stored, and keeps those that it computes.
+
+    ``gates``: by camera, the gates whose decisions are all stored. ``work``: by camera, what the
+    pictures up to each one take. ``rows``: by camera, its selection, of which others may work off
+    a part meanwhile. ``taken`` counts the values that needed no inference, ``left_out`` the
+    pictures that live runs did not come to and that are not looked at now.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.taken = self.left_out = 0
+        self.gates: dict[str, frozenset[str]] = {}
+        self.work: dict[str, NDArray[np.int64]] = {}
+        self.rows: dict[str, NDArray[np.void]] = {}
+        self._at: dict[str, int] = {}
+        self._root = root
+        self._writer = ValueWriter(self.folder, live=False)
+        # A run that is broken off goes on where it was.
+        self.keep, self.keep_gate = self._writer.keep, self._writer.keep_gate
+        self._readers: dict[str, ValueReader] = {}
+
+    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
+        """Returns what *operator* made of the *count* pictures of a frame; None if nobody knows."""
+        frame = info.incarnation, info.sequence
+        found = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
+        self.taken += found is not None
+        if found is None and self._is_blank(camera, info):
+            self._writer.delete(camera, operator, info)
+            raise HistoryError("its stored value is damaged; ask again, and it is computed anew")
+        return found
+
+    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
+        """Returns whether a gate let a frame pass; None if it has to look."""
+        if operator not in self.gates.get(camera, ()) and not self._is_blank(camera, info):
+            return None
+        frame = info.incarnation, info.sequence
+        return self._reader(camera).gate(operator, frame, info.capture_utc_ns)
+
+    def close(self) -> None:
+        """Writes what waits, and closes what was read. Idempotent."""
+        self._writer.close(_CLOSE_SECONDS)
+        for reader in self._readers.values():
+            reader.close()
+
+    def folder(self, camera: str) -> Path:
+        """Returns where the past of *camera* is."""
+        return self._root / camera
+
+    def _is_blank(self, camera: str, info: FrameInfo) -> bool:
+        """Returns whether the picture was not decoded: all that is asked of it is stored."""
+        rows = self.rows.get(camera)
+        if rows is None:
+            return False
+        frame = info.incarnation, info.sequence
+        # They come in order, but for those that wait for an earlier stage.
+        for at in range(max(0, self._at.get(camera, 0) - _UNDER_WAY), len(rows)):
+            if (rows[at]["incarnation"], rows[at]["sequence"]) == frame:
+                self._at[camera] = at
+                return not rows[at]["decode"]
+        return False
+
+    def _reader(self, camera: str) -> ValueReader:
+        if camera not in self._readers:
+            self._readers[camera] = ValueReader(self._root / camera)
+        return self._readers[camera]
