@@ -26,7 +26,7 @@ from edgesdk.capture.recording_reader import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.errors import UsageError, WireError
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.history.node_history import BlankHistory
+from edgesdk.history.blank_history import BlankHistory
 from edgesdk.models.wire import pack_values
 from edgesdk.records import Provenance
 from edgesdk.runtime import Node

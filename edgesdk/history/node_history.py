@@ -22,15 +22,15 @@ from edgesdk.durations import DiskSpace, parse_space
 from edgesdk.errors import ConfigError, HistoryError, UsageError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.archive import HOUR_NS, Archive, Hour
+from edgesdk.history.blank_history import BlankHistory
 from edgesdk.history.hour_files import is_results_file
 from edgesdk.history.housekeeping import Housekeeper
 from edgesdk.history.ownership import HISTORY_VERSION, CameraFolders, RetentionSettings, owner_id
 from edgesdk.history.query import OF_ITS_OWN
 from edgesdk.history.results import HistorySink
-from edgesdk.history.values import StoredValue, ValueWriter
+from edgesdk.history.values import ValueWriter
 from edgesdk.records import Provenance
 from edgesdk.runtime.node_spec import node_name, state_directory
-from edgesdk.sinks import Sink
 from edgesdk.stores import mark_folder
 
 log = logging.getLogger(__name__)
@@ -47,24 +47,6 @@ _IDLE_WORK = (
     "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.history.idle_work import main; main()"
 )
-
-
-class BlankHistory:
-    """Remembers nothing: a :class:`~edgesdk.runtime.pipeline.FrameHistory` that others add to."""
-
-    sink: Sink | None = None
-
-    def record(self, camera: str) -> str:
-        return ""
-
-    def incarnation(self, camera: str) -> int:
-        return 0
-
-    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
-        return None
-
-    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
-        return None
 
 
 class LiveHistory(BlankHistory):

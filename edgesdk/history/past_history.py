@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import HistoryError
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.history.node_history import BlankHistory
+from edgesdk.history.blank_history import BlankHistory
 from edgesdk.history.values import StoredValue, ValueReader, ValueWriter
 
 # Frames of one camera that are under way together, at most.

@@ -14,9 +14,12 @@ import av
 import numpy as np
 import pytest
 
+from edgesdk.capture import CameraState, CameraStatus, parse_source
+from edgesdk.capture.ffmpeg_reader import FFmpegReader
 from edgesdk.capture.recorder import Recorder
 from edgesdk.capture.recording_files import locked_folder
 from edgesdk.capture.recording_writer import RecordingWriter
+from edgesdk.capture.supervisor import _Camera, _tell_recording
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.hour_files import hour_files
 from edgesdk.history.values import ValueWriter
@@ -174,3 +177,32 @@ def test_a_file_that_is_deleted_while_it_is_written_is_followed_by_another(tmp_p
     copy = file.with_name("00-00.001.mp4")
     copy.write_bytes(file.read_bytes())
     assert hour_files(file.parent).foreign == [copy]
+
+
+@pytest.mark.parametrize("copy", [False, True])
+def test_the_reader_records_a_stream_that_changes_its_size(tmp_path: Path, copy: bool) -> None:
+    units = encoded("h264", (128, 96), GOP) + encoded("h264", (192, 128), GOP)
+    (tmp_path / "raw.h264").write_bytes(b"".join(data for data, _ in units))
+    recorder = Recorder(tmp_path / "door")
+    reader = FFmpegReader(parse_source(str(tmp_path / "raw.h264")), recorder, copy=copy)
+    widths = [picture.width for picture in reader]
+    reader.close()
+    recorder.close()
+    assert widths == [128] * GOP + [192] * GOP
+    assert (len(list(tmp_path.glob("door/*/*/*.mp4"))), frames_in(tmp_path / "door")) == (
+        2,
+        2 * GOP,
+    )
+
+
+def test_lost_video_is_logged_when_it_begins_and_with_its_count_when_it_ends(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    camera = _Camera("door", parse_source("synthetic:"), "ring", 4, {}, None)
+    for now, (error, lost) in enumerate([(None, 0), ("hangs", 0), ("hangs", 9), (None, 12)]):
+        camera.status = CameraStatus(state=CameraState.STREAMING, disk_error=error, unrecorded=lost)
+        _tell_recording(camera, now)
+    assert caplog.messages == [
+        "camera door: hangs; 0 frames were lost so far",
+        "camera door: recording works again; 12 frames were lost so far",
+    ]

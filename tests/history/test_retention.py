@@ -52,6 +52,7 @@ def full(folder: Path) -> tuple[int, int]:
 def test_video_and_results_expire_by_their_periods_and_each_deletion_is_logged(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "edgesdk.history.deletions")
     ages = (HOUR, 2 * DAY, 11 * DAY)
     stored = [
         [store(root / "door", NOW - age) for age in ages]

@@ -1,0 +1,25 @@
+"""Defines the base of the histories that a node can be given."""
+
+from __future__ import annotations
+
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.history.values import StoredValue
+from edgesdk.sinks import Sink
+
+
+class BlankHistory:
+    """Remembers nothing: a :class:`~edgesdk.runtime.pipeline.FrameHistory` that others add to."""
+
+    sink: Sink | None = None
+
+    def record(self, camera: str) -> str:
+        return ""
+
+    def incarnation(self, camera: str) -> int:
+        return 0
+
+    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
+        return None
+
+    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
+        return None
