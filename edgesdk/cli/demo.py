@@ -127,6 +127,7 @@ def _start(cluster: DemoCluster, seconds: float, tell: Tell) -> None:
 
     from edgesdk.config import NodeConfig
     from edgesdk.models import ModelRegistry
+    from edgesdk.models.requirements import DEFAULT_DETECTOR
     from edgesdk.runtime.model_manager import open_sessions
 
     def progress(what: str, done: int, total: int | None) -> None:
@@ -135,8 +136,11 @@ def _start(cluster: DemoCluster, seconds: float, tell: Tell) -> None:
         fetching(tell)(what, done, total)
 
     registry = ModelRegistry(cluster.cache)
-    card = registry.resolve(MODEL)
-    registry.pull([card], progress)
+    obtained = registry.obtain(DEFAULT_DETECTOR, progress, fallback=MODEL)
+    if obtained.fallback:
+        console.print(obtained.fallback, markup=False, highlight=False, soft_wrap=True)
+    card = obtained.card
+    cluster.model = card.name
     videos = [registry.asset(scene.asset, progress) for scene in SCENES]
     sessions = open_sessions(registry, NodeConfig(threads=THREADS))
     tell("compiling the detector (once) and cutting the videos", None)

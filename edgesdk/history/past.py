@@ -25,6 +25,7 @@ from edgesdk.history.archive import HOUR_NS, Archive
 from edgesdk.history.past_history import PastHistory
 from edgesdk.history.values import ValueReader
 from edgesdk.runtime import Node
+from edgesdk.runtime.model_choice import compile_with_choices
 from edgesdk.runtime.model_manager import Progress, no_progress
 from edgesdk.runtime.pipeline_stages import StageGraph
 
@@ -77,7 +78,7 @@ def node_of_the_past(
             file.touch()
         uris = {camera: f"recording:{file}" for camera, file in files.items()}
         node = Node(apps, uris, config=config, out=out, history=history)
-        plan = node.spec.compile(node.registry.resolve, {})
+        plan = compile_with_choices(node.spec, {}, node.registry, progress, archive=archive.root)
         for number, (camera, file) in enumerate(files.items()):
             if camera not in plan.cameras:
                 continue

@@ -35,6 +35,7 @@ from edgesdk.runtime.emulator import EmulatedDevice
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.ladders import LadderControl, with_ladders
 from edgesdk.runtime.ledger import Ledger
+from edgesdk.runtime.model_choice import compile_with_choices
 from edgesdk.runtime.model_manager import (
     EXIT_S,
     Progress,
@@ -219,7 +220,7 @@ class Node(DeprecatedNodeMembers):
         member, spec = self.inference.member, self.spec
         try:
             spec.check()
-            plan = self.plan = self._compile(spec, {})
+            plan = self.plan = self._compile(spec, {}, progress, cancel)
             self.model_manager.check(plan.models)
             if member is not None:
                 member.join(self)
@@ -404,8 +405,10 @@ class Node(DeprecatedNodeMembers):
         """Returns whether it has started."""
         return self._started_ns > 0
 
-    def _compile(self, spec: NodeSpec, since: Pairs) -> ExecutionPlan:
-        plan = spec.compile(self.registry.resolve, since)
+    def _compile(
+        self, spec: NodeSpec, since: Pairs, progress: Progress, cancel: threading.Event
+    ) -> ExecutionPlan:
+        plan = compile_with_choices(spec, since, self.registry, progress, cancel)
         return with_ladders(plan, spec, self.registry.resolve)
 
     def _load_models(
@@ -437,7 +440,7 @@ class Node(DeprecatedNodeMembers):
         after.check(before)
         self._reloads += 1
         since = after.since(before, self._since, self._reloads)
-        plan = self._compile(after, since)
+        plan = self._compile(after, since, progress, cancel)
         self.model_manager.check(plan.models)
         registry = self.inference.operator_registry
         loaded, operators = set(self.model_manager.models), registry.ids
