@@ -1,0 +1,167 @@
+"""Which model a requirement resolves to: by default, offline, and after an upgrade."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import shutil
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import edgesdk as edge
+from edgesdk.config import Config, HistoryConfig, NodeConfig
+from edgesdk.errors import ModelError, ModelNotFound, UsageError
+from edgesdk.graph.ladders import in_classes_of
+from edgesdk.models import ModelRegistry
+from edgesdk.models import registry as registry_module
+from edgesdk.models.remote import MIRROR_VARIABLE
+from edgesdk.runtime import Node
+from edgesdk.runtime.model_choice import compile_with_choices
+from tests.conftest import Cards
+
+PERSON, CAR = "detect, has class person", "detect, has class car"
+
+
+def install(cache: Path, *names: str, earlier: bool = False) -> ModelRegistry:
+    """Puts placeholder files where a pull would, by this release or an *earlier* one."""
+    registry = ModelRegistry(cache)
+    if not earlier:
+        registry._choices.create()
+    for card in map(registry.resolve, names):
+        card.directory.mkdir(parents=True, exist_ok=True)
+        card.file_of(card.variants[0]).write_bytes(b"placeholder")
+    return registry
+
+
+def run(registry: ModelRegistry, reference: str) -> str:
+    with registry.choosing() as resolve:
+        return resolve(reference).name
+
+
+def test_a_new_installation_prefers_the_coco_model(tmp_path: Path) -> None:
+    for names in ((), ("person-ssdlite", "objects-ssd")):
+        registry = install(tmp_path, *names)
+        for requirement in (PERSON, CAR, "detect, has class TRUCK", "detect"):
+            assert registry.resolve(requirement).name == "yolox-nano"
+    assert install(tmp_path, "yolox-nano", "yolox-s").resolve(CAR).name == "yolox-s"
+
+
+def test_quality_figures_leave_the_digests_of_released_cards_unchanged(tmp_path: Path) -> None:
+    registry = ModelRegistry(tmp_path)
+    assert registry.resolve("person-ssdlite").digest[:16] == "819023325e81842b"
+    assert registry.resolve("objects-ssd").digest[:16] == "acd771e9fa4d16ff"
+
+
+def test_after_an_upgrade_requirements_keep_their_models_whatever_is_pulled(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    registry = install(tmp_path, "person-ssdlite", "objects-ssd", earlier=True)
+    for _ in range(2):
+        assert registry.resolve(PERSON).name == "person-ssdlite"
+        assert registry.resolve(CAR).name == "objects-ssd"
+        assert registry.resolve("detect, has class truck").name == "yolox-nano"
+        registry = install(tmp_path, "yolox-nano")
+    assert registry.obtain(PERSON).card.name == "yolox-nano", "serve stores no values"
+    assert run(registry, PERSON) == "person-ssdlite"
+    assert f"edgesdk models choose {PERSON!r}" in caplog.text
+    assert registry.choose(PERSON).name == run(registry, PERSON) == "yolox-nano"
+
+
+def test_the_model_that_an_earlier_release_announced_is_kept(tmp_path: Path) -> None:
+    registry = install(tmp_path, "person-ssdlite", "objects-ssd", earlier=True)
+    (tmp_path / "choices").mkdir()
+    note = tmp_path / "choices" / hashlib.sha256(PERSON.encode()).hexdigest()[:16]
+    note.write_text("objects-ssd")
+    assert run(registry, PERSON) == "objects-ssd"
+
+
+def test_a_choice_outlives_a_better_model_but_not_the_removal_of_its_own(
+    tmp_path: Path, cards: Cards, caplog: pytest.LogCaptureFixture
+) -> None:
+    registry = install(tmp_path, "yolox-nano")
+    assert run(registry, "detect") == "yolox-nano"
+    assert run(install(tmp_path, "yolox-s"), "detect") == "yolox-nano"
+    registry.add(cards.cells)
+    registry.choose("detect", "cells")
+    assert run(registry, "detect@64x64") == "cells@64x64"
+    registry.remove("cells")
+    assert run(registry, "detect") == "yolox-s"
+    assert "used cells, which was removed" in caplog.text
+    for wrong in (("yolox-s",), (CAR, "person-ssdlite")):
+        with pytest.raises(UsageError):
+            registry.choose(*wrong)
+
+
+def test_a_silent_network_falls_back_and_names_the_missing_classes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    registry = install(tmp_path, "person-ssdlite")
+    monkeypatch.setattr(registry_module, "FALLBACK_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv(MIRROR_VARIABLE, f"http://127.0.0.1:{silent.getsockname()[1]}")
+        with caplog.at_level(logging.WARNING):
+            assert run(registry, PERSON) == "person-ssdlite"
+    assert "no response within 0.1 s" in caplog.text
+    assert "Missing classes: bicycle, car, motorcycle" in caplog.text
+    assert registry.choices() == {PERSON: "person-ssdlite"}
+
+
+def test_a_class_that_no_fallback_has_is_an_error_and_records_nothing(tmp_path: Path) -> None:
+    registry = install(tmp_path, "person-ssdlite")
+    with pytest.raises(ModelNotFound, match=r"yolox_nano\.onnx"):
+        run(registry, "detect, has class truck")
+    assert registry.choices() == {}
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"chosen": 1}', '{"schema": 2}'])
+def test_unreadable_choices_are_an_error_and_stay(tmp_path: Path, text: str) -> None:
+    (tmp_path / "choices.json").write_text(text)
+    with pytest.raises(ModelError, match=r"choices\.json"):
+        run(ModelRegistry(tmp_path), PERSON)
+    assert (tmp_path / "choices.json").read_text() == text
+
+
+@pytest.fixture
+def compiled(tmp_path: Path) -> Callable[[], str]:
+    """Compiles an application that records to a history; returns its model's name."""
+
+    @edge.app
+    def cars(camera: edge.Camera) -> object:
+        return camera.detect(CAR, classes=["car"])
+
+    node = NodeConfig(cache=str(tmp_path / "cache"), state=str(tmp_path / "state"))
+    config = Config(node=node, history=HistoryConfig(path=str(tmp_path / "history")))
+    spec = Node([cars], {"yard": "synthetic:"}, config=config).spec
+
+    def compile_it() -> str:
+        plan = compile_with_choices(spec, {}, ModelRegistry(tmp_path / "cache"))
+        return next(one.model.name for one in plan.operators if one.model)
+
+    return compile_it
+
+
+def test_the_history_keeps_a_choice_when_the_cache_is_lost(
+    tmp_path: Path, compiled: Callable[[], str]
+) -> None:
+    install(tmp_path / "cache", "yolox-tiny")
+    assert compiled() == "yolox-tiny"
+    shutil.rmtree(tmp_path / "cache")
+    assert compiled() == "yolox-tiny"
+
+
+def test_an_earlier_releases_history_keeps_its_model_without_a_cache(
+    tmp_path: Path, compiled: Callable[[], str]
+) -> None:
+    (tmp_path / "history" / "yard" / "2026-01-01").mkdir(parents=True)
+    assert compiled() == "objects-ssd"
+
+
+def test_a_rung_reports_the_classes_of_the_first_model() -> None:
+    ids = np.array([23, 8, 4], np.int32)
+    found = edge.Detections(np.ones((3, 4)), np.ones(3), ids, ("Car", "Cat", "Person"))
+    same = in_classes_of(found, {0: "person", 2: "car"})
+    assert (same.labels, same.label_ids.tolist()) == (("car", "person"), [2, 0])
