@@ -12,12 +12,11 @@ from typing import Any, NamedTuple
 import cv2
 import msgspec
 import numpy as np
+import yaml
 from numpy.typing import NDArray
 
 from edgesdk.errors import CardError, UsageError
-from edgesdk.models.card import parse_labels
-
-EVAL_EXTRA = "pip install -c constraints.txt '.[eval]'"
+from edgesdk.models.labels import parse_labels
 
 _IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff")
 _NAME_FILES = ("classes.txt", "obj.names", "classes.names")
@@ -218,10 +217,6 @@ def _names_near(folder: Path) -> dict[int, str]:
 
 def _read_yaml(file: Path, folder: Path | None) -> tuple[dict[int, str], list[Path]]:
     """Returns the class names and the places of the validation images; *folder* replaces those."""
-    try:
-        import yaml
-    except ModuleNotFoundError:
-        raise UsageError(f"reading {file.name} needs PyYAML: {EVAL_EXTRA}") from None
     try:
         # This loader keeps every scalar as text: "no" and "null" can be class names.
         said: Any = yaml.load(_text(file), yaml.BaseLoader)  # noqa: S506

@@ -17,7 +17,7 @@ from edgesdk.inference import Backend, LoadOptions, discover, open_session
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
-from edgesdk.models.dataset import EVAL_EXTRA, Dataset
+from edgesdk.models.dataset import Dataset
 from edgesdk.values import Detections
 
 LOWEST_SCORE = 0.001
@@ -74,7 +74,7 @@ def check_evaluable(card: ModelCard) -> None:
         kind = f"has the task {card.task}" if card.task != "detect" else "is a head on a backbone"
         raise UsageError(f"{card.name} {kind}; only detectors that take images can be evaluated")
     if find_spec("faster_coco_eval") is None:
-        raise UsageError(f"evaluation needs faster-coco-eval: {EVAL_EXTRA}")
+        raise UsageError("evaluation needs the extra: pip install -c constraints.txt '.[eval]'")
 
 
 def targets_of(card: ModelCard, backends: Sequence[str] = ()) -> Iterator[EvalTarget]:

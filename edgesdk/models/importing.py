@@ -94,7 +94,8 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
             fetch = _from_hub if address.startswith("hf://") else _from_url
             model, name, source = fetch(address, cache, progress)
             if fragment and (found := fingerprint(model)) != fragment[7:].lower():
-                shutil.rmtree(model.parent)
+                if not any(model.parent.glob("*.card.toml")):  # else an added model uses it
+                    shutil.rmtree(model.parent)
                 raise DigestMismatch(f"{model.name} has sha256 {found}, not {fragment[7:]}")
             draft = draft_card(model)
             name = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-._")[:100] or "model"
