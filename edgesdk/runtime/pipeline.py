@@ -17,6 +17,7 @@ from typing import Any
 
 from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.ladders import in_classes_of
 from edgesdk.log import ThrottledLogger
 from edgesdk.records import Provenance
 from edgesdk.runtime.ladders import RungChoice
@@ -357,6 +358,9 @@ class CameraPipeline:
 
     def _value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
         """Returns the value of an inference from its *values* as they are stored."""
+        model = stage.planned.model
+        if model is not None and self.ladders.runs(task, stage) is not stage:
+            values = [in_classes_of(values[0], model.labels), *values[1:]]
         if stage.regions is not None:
             task.regions[stage.index] = values[1]
         return stage.gathered(values)
