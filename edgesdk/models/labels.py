@@ -40,6 +40,7 @@ _ID = re.compile(r"-?[0-9]{1,9}")
 _ID_FIRST = re.compile(r"([0-9]{1,9})(?:\s*[:=]\s*|\s+-\s+|[.)]?\s+)(\S.*)")
 _ID_LAST = re.compile(r"(.*[^\s:=])[\s:=]{1,80}([0-9]{1,9})")
 _QUOTED = re.compile(r"""(["'])(.+)\1,?""")
+_NOT_CONTENT = re.compile(r"^(?:```|// ).*\n?", re.MULTILINE)  # Markdown fences, JSON comments
 _REMARK = re.compile(r"\s#\s.*")
 _LITERAL = re.compile(r"""(?:\w+\s*=\s*)?(\{\s*["'0-9}]|\[\s*["'{\]])""")
 _YAML_KEY = re.compile(rf"(?:{'|'.join(_TABLE_KEYS)})\s*:")
@@ -56,10 +57,11 @@ def parse_labels(text: str, file: str = "") -> dict[int, str]:
 
     :raises CardError: the text is malformed, repeats an id, or has no labels or too many.
     """
-    rows = [line.strip() for line in text.removeprefix("\ufeff").rstrip().splitlines()]
+    text = _NOT_CONTENT.sub("", text.removeprefix("\ufeff"))
+    rows = [line.strip() for line in text.rstrip().splitlines()]
     if len(rows) > 10 * MAX_LABELS:
         raise CardError(f"more than {10 * MAX_LABELS} lines")
-    pairs = _parse(text.removeprefix("\ufeff"), rows, file)
+    pairs = _parse(text, rows, file)
     if not pairs:
         raise CardError(f"empty: expected {_FORMATS}")
     if len(pairs) > MAX_LABELS:
@@ -196,6 +198,10 @@ def _columns(rows: list[str], *, is_csv: bool) -> _Pairs:
         return []
     if not table or not (is_csv or 2 * sum(len(row) > 1 for row in table) > len(table)):
         return []
+    if all(_ID.fullmatch(cell) for row in table for cell in row):
+        return []  # numbers as names: 1,000
+    if (len(table) == 1 and _heading(table[0])[0] is not None) or table[0] == ["id"]:
+        raise CardError("no class names: expected rows with an id and a name below the heading")
     if len(rows) == 1 and not any(map(_ID.fullmatch, table[0])) and not _ID_FIRST.match(rows[0]):
         return list(enumerate(filter(None, table[0])))  # all names on one line
     return _under_heading(table) or _without_heading(table, is_csv=is_csv)

@@ -55,6 +55,7 @@ item: { id: 2, name: "no" }
         ' {"id": 1, "name": "hot dog"}]}',
         "{0: 'cat',\n 1: 'hot dog',\n 2: 'no'}",
         "CLASSES = ['cat', 'hot dog', 'no']",
+        '```json\n// exported\n["cat", "hot dog", "no"]\n```',
     ],
 )
 def test_every_format_gives_the_same_table(text: str) -> None:
@@ -72,6 +73,7 @@ def test_every_format_gives_the_same_table(text: str) -> None:
         ["#8 screw", "nut", "#10 screw"],
         ["[background]", "person"],
         ["0", "1", "2"],
+        ["1,000", "2,000", "5,000"],
         list(string.punctuation),
     ],
 )
@@ -92,6 +94,7 @@ def test_a_blank_line_that_shifts_ids_is_reported(caplog: pytest.LogCaptureFixtu
     ("text", "reason"),
     [
         ("# nothing\n", "empty"),
+        ("id,name\n", "no class names"),
         ("0 cat\n0 dog", "the id 0 is both 'cat' and 'dog'"),
         ("0 cat\n1 dog\nbird", "'bird' has no id"),
         ("id,name\n0,cat\nx,dog", "'x,dog' lacks an integer id"),
