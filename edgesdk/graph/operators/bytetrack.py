@@ -17,6 +17,7 @@ from edgesdk.graph.operators.state import (
     check_finite,
     read_state,
 )
+from edgesdk.graph.operators.stationary import RestingPlaces
 from edgesdk.values import Detections
 
 Rows = NDArray[np.intp]
@@ -29,6 +30,10 @@ _SAME_PLACE = 0.6  # least IoU of a match with a detection of another class
 # Frames' time for which a track is remembered however slow the camera: it may be missed twice, and
 # the frames may tremble.
 _FRAMES_LOST = 3.5
+_RETURNED = 0.5  # least IoU of a stationary object's place with the detection that continues it
+# An imported track is stationary if it is slower than this, in box heights per second, after this
+# many matches.
+_STILL, _STILL_HITS = 0.15, 10
 _CARRIED = 256  # tracks that move to another node with their stream
 _LARGEST = 1e9  # of a filter's numbers: beyond it the next ones may be none
 
@@ -70,6 +75,9 @@ class ByteTrack:
     but not before it was missed three times in a row; ids are given when a track is confirmed, so
     that they count tracks; after a source came back no track continues, but after the stream moved
     from another node they do. Rows keep their order, and a row's box is the detector's.
+
+    A stationary track outlives *lost_ns* (see :class:`RestingPlaces`). It is then dormant: only a
+    detection of its class, at its place, that no other track has taken continues it.
     """
 
     def __init__(
@@ -90,6 +98,7 @@ class ByteTrack:
 
     def _clear(self) -> None:
         self._filter = BoxFilter.start(np.zeros((0, 4)))
+        self._places = RestingPlaces.start(np.zeros((0, 4)), 0)
         self._ids = np.zeros(0, np.int64)  # 0: not yet confirmed
         self._hits = np.zeros(0, np.int64)
         self._labels = np.zeros(0, np.int32)
@@ -99,6 +108,9 @@ class ByteTrack:
     def export_state(self) -> dict[str, Any]:
         """Returns all tracks; if there are too many, those with an id that were seen last."""
         numbers = self._filter.rows()
+        # Version 1, which older nodes read, has no field for places: see import_state.
+        waiting = self._lost & self._places.stationary()
+        numbers[waiting] = BoxFilter.start(self._places.boxes[waiting]).rows()
         sane = np.flatnonzero((np.abs(numbers) < _LARGEST).all(axis=1))
         latest = np.lexsort((self._matched[sane], self._ids[sane] > 0))
         kept = np.sort(sane[latest[-_CARRIED:]])
@@ -137,6 +149,12 @@ class ByteTrack:
         self._labels = np.array([track[2] for track in came.tracks], np.int32)
         self._matched = np.array([track[3] + ahead_ns for track in came.tracks], np.int64)
         self._lost = np.array([track[4] for track in came.tracks], np.bool_)
+        self._places = RestingPlaces.start(self._filter.boxes(), self._matched)
+        speed = np.hypot(*self._filter.velocity[:, :2].T) * _FRAMES * 1e9
+        still = speed < _STILL * self._filter.place[:, 3]
+        # Only export_state gives a lost track a filter that has never predicted.
+        waiting = self._lost & ~self._filter.covariance.any(axis=1)
+        self._places.assume_settled(waiting | (still & (self._hits >= _STILL_HITS)))
         self._last_id, self._frames = came.last_id, came.frames
         self._seen = (None, came.seen_ns + ahead_ns)
 
@@ -150,7 +168,8 @@ class ByteTrack:
         self._frames += 1
         # Of two steps the longer one may have frames in it that were held.
         usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
-        self._forget(now, max(self._lost_ns, _FRAMES_LOST * usual_ns))
+        lost_ns = max(self._lost_ns, _FRAMES_LOST * usual_ns)
+        self._forget(now, lost_ns)
         # Lost tracks do not go on growing or shrinking.
         self._filter.velocity[self._lost, 3] = 0.0
         self._filter.predict(min(max((now - before) * _FRAMES, 0.1), 30.0))
@@ -168,8 +187,8 @@ class ByteTrack:
         by_score = overlaps * scores[None, :]
 
         found = np.full(len(scores), -1, np.intp)  # the track of each detection
-        every = np.arange(len(self._ids))
-        tracks, left = self._match(by_score, every, high, 1 - self._overlap, found)
+        awake = np.flatnonzero(~self._lost | (now - self._matched <= lost_ns))
+        tracks, left = self._match(by_score, awake, high, 1 - self._overlap, found)
         tracks, _ = self._match(overlaps, tracks, low, 1 - _LOW_OVERLAP, found)
         if len(tracks) and len(left):
             wide = self._similarity(boxes, labels, margin=_MARGIN) * scores[None, :]
@@ -177,12 +196,14 @@ class ByteTrack:
         if len(tracks) and len(left):
             anywhere = _overlaps(self._filter.boxes(), boxes)
             _, left = self._match(anywhere, tracks, left, 1 - _SAME_PLACE, found)
+        left = self._resume(boxes, labels, left, found)
 
         rows = np.flatnonzero(found >= 0)
         hit = np.zeros(len(self._ids), np.bool_)
         hit[found[rows]] = True
         if len(rows):
             self._filter.update(found[rows], boxes[rows])
+            self._places.see(found[rows], boxes[rows], now)
             self._matched[found[rows]] = now
             self._hits[found[rows]] += 1
         self._lost = ~hit
@@ -212,12 +233,31 @@ class ByteTrack:
         found[rows[taken]] = tracks[of_row[taken]]
         return tracks[of_track < 0], rows[of_row < 0]
 
+    def _resume(self, boxes: Floats, labels: NDArray[np.int32], rows: Rows, found: Rows) -> Rows:
+        """Matches *rows* to the places of unmatched stationary tracks; returns the rows left."""
+        if not len(rows):
+            return rows
+        waiting = np.setdiff1d(np.flatnonzero(self._places.stationary()), found)
+        if not len(waiting):
+            return rows
+        overlaps = _overlaps(self._places.boxes, boxes) * (self._labels[:, None] == labels[None, :])
+        # An object that is uncovered gradually first shows a part of itself.
+        overlaps[(overlaps < _RETURNED) & ~self._places.contain(boxes)] = 0.0
+        _, left = self._match(overlaps, waiting, rows, 1 - _LOW_OVERLAP, found)
+        back = np.setdiff1d(rows, left)
+        self._filter.restart(found[back], boxes[back])  # its prediction has drifted meanwhile
+        return left
+
     def _forget(self, now: int, lost_ns: float) -> None:
         """Drops, of the tracks not seen last time, those unconfirmed or lost for too long."""
-        keep = ~self._lost | ((self._ids > 0) & (now - self._matched <= lost_ns))
+        if not self._lost.any():
+            return
+        allowed_ns = np.maximum(self._places.patience_ns(self._lost_ns), lost_ns)
+        keep = ~self._lost | ((self._ids > 0) & (now - self._matched <= allowed_ns))
         if keep.all():
             return
         self._filter.keep(keep)
+        self._places.keep(keep)
         for name in ("_ids", "_hits", "_labels", "_matched", "_lost"):
             setattr(self, name, getattr(self, name)[keep])
 
@@ -234,6 +274,7 @@ class ByteTrack:
         # What is there when the stream begins counts at once, as in the paper's code.
         hits = self._confirm if self._frames == 1 else 1
         self._filter.extend(BoxFilter.start(boxes[rows]))
+        self._places.extend(RestingPlaces.start(boxes[rows], now))
         self._ids = np.append(self._ids, np.zeros(n, np.int64))
         self._hits = np.append(self._hits, np.full(n, hits, np.int64))
         self._labels = np.append(self._labels, labels[rows])
@@ -351,6 +392,12 @@ class BoxFilter:
         self.var_place[rows] = var - gain * var
         self.covariance[rows] = cov - gain * cov
         self.var_velocity[rows] -= gain_velocity * cov
+
+    def restart(self, rows: NDArray[np.intp], boxes: Floats) -> None:
+        """Puts the filters of *rows* at rest, at *boxes*."""
+        fresh = BoxFilter.start(boxes)
+        for name in self.__dataclass_fields__:
+            getattr(self, name)[rows] = getattr(fresh, name)
 
     def keep(self, rows: NDArray[np.bool_]) -> None:
         for name in self.__dataclass_fields__:

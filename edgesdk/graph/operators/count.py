@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.frame_rate import FrameRateWatch
 from edgesdk.graph.operators.geometry import Points, anchors, anchors_in
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
@@ -222,7 +223,7 @@ class LineCount:
     one side to the first on the other meets the line between its two ends: a box that trembles on
     the line, or flickers over it, is never certain, and one that walks around its end does not
     cross. Where the line ends at the frame's border, nobody walks around it. ``crossed`` has the
-    ids of those that crossed in this frame.
+    ids of those that crossed in this frame. Logs a warning if the frame rate is too low.
     """
 
     def __init__(self, *, line: Points, margin: float, anchor: str, confirm: int) -> None:
@@ -231,6 +232,7 @@ class LineCount:
         self._anchor = anchor
         self._confirm = confirm
         self._memory: TrackMemory[_Walk] = TrackMemory(_Walk)
+        self._rate = FrameRateWatch(confirm)
         self._in = 0
         self._out = 0
 
@@ -246,6 +248,7 @@ class LineCount:
         self._in, self._out = came.came_in, came.went_out
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
+        self._rate.see(tracks, info)
         # One unit is the frame's height in both directions, so that distances are distances.
         shape = np.array([info.width / max(info.height, 1), 1.0])
         start, end = self._line * shape

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
-from edgesdk.graph.node import camera_of
+from edgesdk.graph.node import GraphNode, camera_of
+from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
 from edgesdk.graph.operators.speed import plane_of
 from edgesdk.graph.streams.base import MeasurementStream, Stream
 from edgesdk.values import OWN_COLUMNS, Detections, Measurement
@@ -139,8 +141,9 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
 
         high: score from which a detection is matched first; those from *low* to *high* may only
         continue a track. start: score from which one begins a track. overlap: least IoU of a match
-        of the first kind. lost: capture time for which a track is remembered unseen, or
-        three frames if that is longer. confirm:
+        of the first kind. lost: capture time for which an unseen track is remembered, or three
+        frames if that is longer. An object that has stood still for 2 s or more is expected at its
+        place for three times as long as it stood, up to 15 times *lost* and at most 30 s. confirm:
         frames in a row before a new track counts (those of the first frame count at once). Ids
         begin at 1 in each stream. Detections without a track are left out.
         """
@@ -185,15 +188,21 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         Seen along the line, ``in`` is from its left to its right; ``out`` back. A track counts once
         it was beyond the line in *confirm* frames in a row, by *margin* of the frame's height and a
         twentieth of its own: a box that trembles on the line, or jumps over it, does not count.
+        Below *confirm* + 2 frames per second crossings are missed, and a warning is logged.
         """
         ends = check.points("line_count", "line", line, least=2, exactly=True)
+        frames = check.count("line_count", "confirm", confirm)
+        build = self._node.build
+        fps = _sampled_fps(self._selectors) / build.pace  # as written, not as a ladder reduces it
+        if is_too_slow(fps, frames):
+            warn_too_slow(f"sample() in application {build.application!r}", round(fps, 3), frames)
         return self._measure(
             "line_count",
             {
                 "line": ends,
                 "margin": check.number("line_count", "margin", margin, low=0, high=0.5),
                 "anchor": check.choice("line_count", "anchor", anchor, _ANCHORS),
-                "confirm": check.count("line_count", "confirm", confirm),
+                "confirm": frames,
             },
         )
 
@@ -315,6 +324,12 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         }
         node = self._add("speed", "stateful", "tracks", params)
         return TrackStream(node, self._selectors)
+
+
+def _sampled_fps(selectors: Sequence[GraphNode]) -> float:
+    """Returns the lowest sampling rate among *selectors* and those before them; inf for none."""
+    rates = [node.params["fps"] for node in selectors if node.kind == "sample"]
+    return min([math.inf, *rates, *(_sampled_fps(node.selectors) for node in selectors)])
 
 
 def _column_name(operator: str, name: str) -> str:
