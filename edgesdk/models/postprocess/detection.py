@@ -51,7 +51,7 @@ _NOTHING = ScoredBoxes(np.empty((0, 4), np.float32), np.empty(0, np.float32), np
 class Detector:
     """Finds boxes in the outputs of one image. Immutable after construction.
 
-    classes: how many the labels name, where there are labels.
+    classes: how many there are at least, by the highest id that has a label; the tensor decides.
     """
 
     def __init__(

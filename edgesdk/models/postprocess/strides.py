@@ -19,6 +19,8 @@ Found = tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
 _FINE = 10, 13, 16, 30, 33, 23, 30, 61, 62, 45, 59, 119, 116, 90, 156, 198, 373, 326
 _COARSE = 12, 16, 19, 36, 40, 28, 36, 75, 76, 55, 72, 146, 142, 110, 192, 243, 459, 401
 _TINY = 23, 27, 37, 58, 81, 82, 81, 82, 135, 169, 344, 319
+_MASK_COEFFICIENTS = 32  # in YOLO's segmentation models
+_ROUNDING = 0.02  # by which quantisation may change a probability
 _ANCHORS = {"v3": _FINE, "v4": _COARSE, "v5": _FINE, "v7": _COARSE}
 
 
@@ -66,7 +68,8 @@ def decode_cells(
     score: float,
 ) -> Found | None:
     """Decodes boxes and scores that *arrays*, all of one image, have for each cell; None if they do
-    not fit. Strides are told apart by how many cells they have."""
+    not fit. Strides are told apart by how many cells they have. classes: how many there are at
+    least, if known."""
     maps = maps_of(arrays, size)
     parts = [a.reshape(a.shape[0] * a.shape[1], -1) for of in maps.values() for a in of]
     parts = parts or [a for a in arrays if a.ndim == 2]
@@ -78,12 +81,12 @@ def decode_cells(
     rows = sum(map(len, codes))
     if not rows or rows % len(grid):
         return None
+    beside = [[a for a in parts if len(a) == len(code) and a.shape[1] != wide] for code in codes]
+    width = _class_count(kind, beside, classes or 1)
     layers = []
-    for code in codes:
-        of_layer = [a for a in parts if len(a) == len(code) and a.shape[1] != wide]
-        if kind.bins == 1 or classes:  # others are key points or masks
-            of_layer = [a for a in of_layer if a.shape[1] in (1, classes or 1)]
-        if not of_layer:
+    for arrays_of_layer in beside:
+        of_layer = [a for a in arrays_of_layer if a.shape[1] in (1, width)]
+        if not any(a.shape[1] == width for a in of_layer):
             return None
         if kind.box_coding == "distances":  # beside scores there may be their sum
             layers.append(max(of_layer, key=lambda a: a.shape[1]))
@@ -100,6 +103,41 @@ def decode_cells(
         boxes = softmax(boxes.reshape(-1, 4, kind.bins)) @ np.arange(kind.bins, dtype=np.float32)
     corners = np.tile(cells[:, :2] + kind.offset, 2) + boxes * np.array([-1, -1, 1, 1], np.float32)
     return corners * cells[:, 2:], scores, ids
+
+
+def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], least: int) -> int:
+    """Returns the width of the class scores among each layer's arrays ``[cells, width]``; 0 if none
+    fits.
+
+    Labels may name only some classes, so they give the *least* width. Beside the scores a model may
+    have their sum or an objectness (width 1), mask coefficients and key points.
+    """
+    widths = [a.shape[1] for a in layers[0]]
+    several = set(widths) - {1}
+    if not several:
+        return 1
+    fitting = {width for width in several if width >= least}
+    if len(fitting) > 1:
+        fitting.discard(_MASK_COEFFICIENTS)
+    width = least if least in fitting else max(fitting, default=0)
+    if least > 1 or 1 not in widths:
+        return width
+    # One class with key points or masks, or several classes: only the values can tell.
+    if kind.activation != "none" or (kind.box_coding == "offsets" and widths.count(1) > 1):
+        return 1
+    pairs = [
+        (single, wide)
+        for arrays in layers
+        for single in arrays
+        for wide in arrays
+        if (single.shape[1], wide.shape[1]) == (1, width)
+    ]
+    single, wide = max(pairs, key=lambda pair: float(pair[0].max()))
+    cell = int(single.argmax())
+    row, total = wide[cell], float(single[cell, 0])
+    most = total + _ROUNDING if kind.box_coding == "distances" else 1.0
+    are_scores = row.min() >= -_ROUNDING and row.max() <= most and row.sum() >= total / 2
+    return width if are_scores else 1
 
 
 def decode_anchors_of_cells(
