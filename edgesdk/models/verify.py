@@ -1,10 +1,12 @@
 """Finds out whether the backends of this machine agree with a model's card.
 
-A golden input goes through each, and its outputs are compared with those that the card keeps.
+A golden input goes through each. Its outputs, and a detector's decoded boxes, are compared with
+those recorded for the card.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -18,14 +20,28 @@ from numpy.typing import NDArray
 from edgesdk.errors import CardError, DeviceUnavailable, EdgeError
 from edgesdk.inference import Backend, LoadOptions, Session, discover, open_session
 from edgesdk.models.card import ModelCard
-from edgesdk.models.card_schema import SsdNms, TflitePostprocess, Variant
+from edgesdk.models.card_schema import (
+    Classify,
+    DetectionOutput,
+    Embed,
+    Raw,
+    SsdNms,
+    TflitePostprocess,
+    Variant,
+    YoloNmsFree,
+)
 from edgesdk.models.codec import Codec
+from edgesdk.models.probe import ProbeBox, input_image, probe_boxes, unmatched
+from edgesdk.models.probe import golden_image as golden_image
 
 Outcome = Literal["agrees", "disagrees", "runs", "failed", "unavailable", "absent"]
 MAX_GOLDEN_BYTES = 16 << 20
-MAX_INPUT_BYTES = 64 << 20
 SAMPLES = 64
 _ROUNDS = 5
+_EVIDENT = 0.1  # quantisation may remove a detection with a lower score
+_SCORE_TOLERANCE = 0.2  # by which quantisation may lower a score
+_BUILT_IN_NMS = SsdNms | TflitePostprocess | DetectionOutput | YoloNmsFree
+_REMEDY = "set golden.input in the card to an image with objects that the model detects"
 
 
 class GoldenOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,12 +53,14 @@ class GoldenOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     samples: Annotated[list[float], Meta(max_length=4096)]
 
 
-class GoldenDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Holds outputs by role. made_by: the backend and version that gave them."""
+class GoldenDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Holds outputs by role, and a detector's boxes, best first. made_by: the backend and version
+    that gave them."""
 
     schema: Literal[1]
     made_by: str
     outputs: dict[str, GoldenOutput]
+    detections: Annotated[list[ProbeBox], Meta(max_length=100_000)] | None = None
 
 
 @dataclass(frozen=True)
@@ -51,7 +69,8 @@ class VerifyResult:
 
     outcome: ``agrees`` or ``disagrees`` with the golden outputs; ``runs`` where there are none;
     ``failed``; ``unavailable`` (the backend); ``absent`` (the file). difference: the largest, as a
-    part of an output's range.
+    part of an output's range. detections: decoded from the golden input, best first; None unless
+    the model is a detector.
     """
 
     file: str
@@ -66,27 +85,30 @@ class VerifyResult:
     milliseconds: float | None = None
     inferred: dict[str, str] = field(default_factory=dict)
     outputs: dict[str, GoldenOutput] = field(default_factory=dict, repr=False)
+    detections: list[ProbeBox] | None = field(default=None, repr=False)
 
 
-def verify(card: ModelCard, *, threads: int = 0) -> Iterator[VerifyResult]:
+def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Iterator[VerifyResult]:
     """Runs the golden input through every variant on every device of the backends that the card
     names.
 
-    Backends are compared with the card's golden outputs; where it has none, with the first that
-    ran. Yields as each ends; what goes wrong is a verdict, not an error.
+    Outputs and decoded detections are compared with the card's golden ones; where it has none, with
+    the first run. recording: the golden file is about to be written, so it may be missing. Yields
+    as each run ends; what goes wrong is a verdict, not an error.
     """
-    golden = load_golden(card)
-    tolerance = card.document.golden.tolerance if card.document.golden else 0.02
-    reference = None if golden is None else golden.outputs
-    said_by = None if golden is None else golden.made_by
+    named = card.document.golden
+    is_new = recording and named is not None and not (card.path.parent / named.outputs).exists()
+    reference = None if is_new else load_golden(card)
     for variant in card.variants:
         for verdict in _run_everywhere(card, variant, threads):
-            if verdict.outcome == "runs" and verdict.outputs:
+            if verdict.outcome == "runs":
+                verdict = _judged(card, verdict, reference)
+            if verdict.outcome in ("runs", "agrees"):
+                own = _golden_of(verdict)
                 if reference is None:
-                    said_by = f"{verdict.backend} {verdict.backend_version}"
-                    reference = verdict.outputs
-                else:
-                    verdict = _judged(verdict, reference, said_by or "", tolerance)
+                    reference = own
+                elif reference.detections is None:  # recorded by a release that kept none
+                    reference = msgspec.structs.replace(reference, detections=own.detections)
             yield verdict
 
 
@@ -115,26 +137,62 @@ def check(card: ModelCard) -> None:
 
 def record_golden(verdict: VerifyResult) -> bytes:
     """Makes the golden outputs document of a verdict that ran."""
+    return msgspec.json.format(msgspec.json.encode(_golden_of(verdict)), indent=1)
+
+
+def _golden_of(verdict: VerifyResult) -> GoldenDocument:
     made_by = f"{verdict.backend} {verdict.backend_version}"
-    return msgspec.json.format(
-        msgspec.json.encode(GoldenDocument(1, made_by, verdict.outputs)), indent=1
-    )
+    return GoldenDocument(1, made_by, verdict.outputs, verdict.detections)
 
 
 def _judged(
-    verdict: VerifyResult, reference: dict[str, GoldenOutput], said_by: str, tolerance: float
+    card: ModelCard, verdict: VerifyResult, reference: GoldenDocument | None
 ) -> VerifyResult:
-    apart = largest_difference(reference, verdict.outputs)
-    agrees = apart <= tolerance
-    shown = "outputs of another shape" if apart == float("inf") else f"{apart:.2g} of the range"
-    detail = f"differs from {said_by} by {shown} (allowed: {tolerance:g})"
-    outcome: Outcome = "agrees" if agrees else "disagrees"
-    return replace(
-        verdict,
-        outcome=outcome,
-        detail="" if agrees else detail,
-        difference=None if apart == float("inf") else apart,
-    )
+    """Returns *verdict*, which ran, with the outcome of comparing it with *reference*."""
+    expected, found = None if reference is None else reference.detections, verdict.detections
+    has_boxes = found is not None and any(box.score >= _EVIDENT for box in expected or ())
+    tolerance = card.document.golden.tolerance if card.document.golden else 0.02
+    apart = None
+    if reference is not None and reference.outputs and verdict.outputs:
+        apart = largest_difference(reference.outputs, verdict.outputs)
+    if apart == math.inf and has_boxes:  # a variant may lay out its outputs differently
+        apart = None
+    verdict = replace(verdict, difference=None if apart == math.inf else apart)
+    if reference is not None:
+        fault = ""
+        if expected is not None and found is not None:
+            fault = _detection_fault(card, expected, found, max(tolerance, _SCORE_TOLERANCE))
+        if not fault and apart is not None and apart > tolerance:
+            shown = "outputs of another shape" if apart == math.inf else f"{apart:.2g} of the range"
+            fault = f"by {shown} (allowed: {tolerance:g})"
+        if fault:
+            detail = f"differs from {reference.made_by} {fault}"
+            return replace(verdict, outcome="disagrees", detail=detail)
+    if found == []:
+        if verdict.outputs and not isinstance(card.decode, _BUILT_IN_NMS):
+            detail = f"every score is zero: the conversion may have rounded them away; or {_REMEDY}"
+            return replace(verdict, outcome="failed", detail=detail)
+        return replace(verdict, detail=f"no detections to compare; {_REMEDY}")
+    if has_boxes or apart is not None:
+        return replace(verdict, outcome="agrees", detail="")
+    return verdict
+
+
+def _detection_fault(
+    card: ModelCard, expected: list[ProbeBox], found: list[ProbeBox], tolerance: float
+) -> str:
+    """Describes how *found* differs from *expected*; empty if they agree."""
+    best = max((box.score for box in expected + found), default=0.0)
+    # Without a detection above the card's threshold, the best one below it is the evidence.
+    least = max(_EVIDENT, min(getattr(card.decode, "score", 0.0), best))
+    for word, ours, theirs in (("missing", expected, found), ("additional", found, expected)):
+        if odd := unmatched(ours, theirs, least=least, tolerance=tolerance):
+            name = card.labels.get(odd[0].label_id) or f"class {odd[0].label_id}"
+            return (
+                f"in its detections: {word} {name} with score {odd[0].score:.2f}; "
+                f"its best score is {found[0].score if found else 0:.2f}"
+            )
+    return ""
 
 
 def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator[VerifyResult]:
@@ -198,7 +256,12 @@ def _measure(card: ModelCard, variant: Variant, backend: str, session: Session) 
         picture = input_image(card, *codec.size), "RGB", None
     feeds, geometries = codec.encode([picture], codec.batch)
     outputs = session.infer(feeds)
-    codec.decode(outputs, geometries)
+    detections = None
+    if isinstance(card.decode, Classify | Embed | Raw):
+        codec.decode(outputs, geometries)
+    else:
+        (boxes,) = probe_boxes(codec, outputs, geometries)
+        detections = boxes[:1] + [box for box in boxes[1:] if box.score >= _EVIDENT / 2]
     took = []
     for _ in range(_ROUNDS):
         began = time.perf_counter()
@@ -216,70 +279,8 @@ def _measure(card: ModelCard, variant: Variant, backend: str, session: Session) 
         inferred=dict(codec.inferred),
         # Boxes that a runtime made by itself compare with no output of the file.
         outputs={} if described.decoded else sample_outputs(card, roles),
+        detections=detections,
     )
-
-
-def golden_image(width: int, height: int) -> NDArray[np.uint8]:
-    """Draws a picture ``[height, width, 3]`` of integer arithmetic only: equal on every machine.
-
-    Two figures, in which person detectors see persons, before a wall.
-    """
-    y, x = np.mgrid[0:height, 0:width].astype(np.int64)
-    v, u = y * 1000 // max(1, height), x * 1000 // max(1, width)
-    texture = (x * x * 7 + y * y * 13 + x * y * 3) % 23
-    wall = np.where(v < 700, 190 - v // 20, 110 - v // 30) + texture
-    picture = np.stack([wall, wall, wall], axis=-1)
-    for centre in (300, 680):
-        for part, colour in _figure(u - centre, v):
-            picture[part] = np.array(colour) + (texture[part] * 3 // 5)[:, None]
-    return _blurred(np.clip(picture, 0, 255), max(1, width // 60) | 1).astype(np.uint8)
-
-
-def _figure(
-    u: NDArray[np.int64], v: NDArray[np.int64]
-) -> list[tuple[NDArray[np.bool_], tuple[int, int, int]]]:
-    """Masks and colours of a standing figure around u = 0, in thousandths of the picture."""
-    away = abs(u)
-    return [
-        (u**2 * 3600 + (v - 120) ** 2 * 1296 < 4665600, (190, 150, 125)),
-        ((away < 14) & (v > 160) & (v < 200), (180, 140, 115)),
-        ((away * 1000 < 76000 - abs(v - 310) * 96) & (v > 190) & (v < 480), (45, 60, 110)),
-        ((abs(away * 100 - 9200 - (v - 210) * 6) < 1800) & (v > 210) & (v < 490), (45, 60, 105)),
-        ((abs(away * 100 - 3600 - (v - 480) * 3) < 2900) & (v >= 480) & (v < 840), (40, 40, 48)),
-        ((abs(away - 48) < 36) & (v >= 820) & (v < 860), (20, 20, 20)),
-    ]
-
-
-def _blurred(picture: NDArray[np.int64], size: int) -> NDArray[np.int64]:
-    """A box filter of *size*, odd, in integers."""
-    half = size // 2
-    padded = np.pad(picture, ((half + 1, half), (half + 1, half), (0, 0)), "edge")
-    sums = padded.cumsum(0).cumsum(1)
-    added = sums[size:, size:] - sums[:-size, size:] - sums[size:, :-size] + sums[:-size, :-size]
-    blurred: NDArray[np.int64] = added // (size * size)
-    return blurred
-
-
-def input_image(card: ModelCard, width: int, height: int) -> NDArray[np.uint8]:
-    """Returns the golden input of *card* in RGB: its .npy file, or the generated picture.
-
-    :raises CardError: the file is not an array ``[h, w, 3]`` of uint8, or too large.
-    """
-    golden = card.document.golden
-    if golden is None or golden.input is None:
-        return golden_image(width, height)
-    path = card.path.parent / golden.input
-    try:
-        if path.stat().st_size > MAX_INPUT_BYTES or not path.is_file():
-            raise CardError(
-                f"{card.path}: golden.input: larger than {MAX_INPUT_BYTES >> 20} MiB, or no file"
-            )
-        array: NDArray[np.uint8] = np.load(path, allow_pickle=False)
-    except (OSError, ValueError, EOFError) as e:
-        raise CardError(f"{card.path}: golden.input: {golden.input!r}: {e}") from None
-    if array.dtype != np.uint8 or array.ndim != 3 or array.shape[2] != 3 or array.size == 0:
-        raise CardError(f"{card.path}: golden.input: expected uint8 [height, width, 3], RGB")
-    return np.ascontiguousarray(array)
 
 
 def load_golden(card: ModelCard) -> GoldenDocument | None:

@@ -33,6 +33,7 @@ from edgesdk.inference import (
 from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.session import RenewableSession, rows_agree
+from edgesdk.models.batch_check import validate_batches
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
@@ -421,20 +422,22 @@ class ModelLoader:
             session.unload()
             session, costs = _warmed(way, file, options, wanted)
         try:
-            sizes = _worthwhile(costs)
             spec = session.describe()
+            # A card that does not fit its model is reported now, and not at each frame.
+            codec = Codec(card, variant, spec)
+            valid = validate_batches(codec, session.infer, _worthwhile(costs))
+            sizes = tuple(valid)
             return LoadedModel(
                 card,
                 variant,
                 card.sha256_of(variant),
-                # A card that does not fit its model is told now, and not at each frame.
-                Codec(card, variant, spec),
+                codec,
                 session,
                 spec,
                 sizes,
                 _cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0),
                 device.full_name,
-                _equal(session, spec, sizes),
+                _equal(session, spec, [size for size in sizes if valid[size]]),
                 parallel,
                 way.runs_on,
             )

@@ -1,0 +1,140 @@
+"""Provides test images for a model, and compares what two runs detect in one.
+
+Raw outputs are weak evidence. Scores are tiny beside the coordinates that share their tensor, and a
+detector with built-in NMS returns the same empty result for any input without objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import CardError
+from edgesdk.models.card import ModelCard
+from edgesdk.models.codec import Codec
+from edgesdk.models.preprocess import Geometry
+from edgesdk.values import Detections
+
+MAX_INPUT_BYTES = 64 << 20
+_LOWEST_SCORE = 1e-6  # probes are decoded far below any card's threshold
+_COMPARED = 20  # the best detections; lower ones may fall to either side of max_detections
+_SAME_OBJECT = 0.4  # IoU; NMS may keep either of two boxes that overlap by its threshold
+
+
+@dataclass(frozen=True)
+class ProbeBox:
+    """Holds one detection in a test image. box: x1, y1, x2, y2 as shares of the image's sides."""
+
+    label_id: int
+    score: float
+    box: tuple[float, float, float, float]
+
+
+def probe_boxes(
+    codec: Codec, outputs: Mapping[str, NDArray[Any]], geometries: Sequence[Geometry]
+) -> list[list[ProbeBox]]:
+    """Decodes a detector's *outputs* at a very low threshold: each image's boxes, best first."""
+    images = []
+    for found, geometry in zip(
+        codec.decode(outputs, geometries, score=_LOWEST_SCORE), geometries, strict=True
+    ):
+        assert isinstance(found, Detections)
+        boxes = found.boxes / np.tile([geometry.frame_width, geometry.frame_height], 2)
+        rows = zip(
+            found.label_ids.tolist(), found.scores.tolist(), boxes.round(4).tolist(), strict=True
+        )
+        images.append([ProbeBox(i, float(f"{score:.4g}"), tuple(box)) for i, score, box in rows])
+    return images
+
+
+def unmatched(
+    ours: Sequence[ProbeBox], theirs: Sequence[ProbeBox], *, least: float, tolerance: float
+) -> list[ProbeBox]:
+    """Returns those of the best of *ours*, from the score *least*, that *theirs* lacks.
+
+    A match has the same class, overlaps, and scores lower by at most *tolerance* and at most half.
+    """
+    return [
+        one
+        for one in ours[:_COMPARED]
+        if one.score >= least
+        and not any(
+            other.label_id == one.label_id
+            and other.score >= max(one.score - tolerance, one.score / 2)
+            and _same_object(one.box, other.box)
+            for other in theirs
+        )
+    ]
+
+
+def _same_object(a: Sequence[float], b: Sequence[float]) -> bool:
+    width, height = (max(0.0, min(a[i + 2], b[i + 2]) - max(a[i], b[i])) for i in (0, 1))
+    areas = sum((box[2] - box[0]) * (box[3] - box[1]) for box in (a, b))
+    return a == b or width * height > _SAME_OBJECT * (areas - width * height)
+
+
+def golden_image(width: int, height: int) -> NDArray[np.uint8]:
+    """Draws a picture ``[height, width, 3]`` of integer arithmetic only: equal on every machine.
+
+    Two figures, in which person detectors see persons, before a wall.
+    """
+    y, x = np.mgrid[0:height, 0:width].astype(np.int64)
+    v, u = y * 1000 // max(1, height), x * 1000 // max(1, width)
+    texture = (x * x * 7 + y * y * 13 + x * y * 3) % 23
+    wall = np.where(v < 700, 190 - v // 20, 110 - v // 30) + texture
+    picture = np.stack([wall, wall, wall], axis=-1)
+    for centre in (300, 680):
+        for part, colour in _figure(u - centre, v):
+            picture[part] = np.array(colour) + (texture[part] * 3 // 5)[:, None]
+    return _blurred(np.clip(picture, 0, 255), max(1, width // 60) | 1).astype(np.uint8)
+
+
+def _figure(
+    u: NDArray[np.int64], v: NDArray[np.int64]
+) -> list[tuple[NDArray[np.bool_], tuple[int, int, int]]]:
+    """Masks and colours of a standing figure around u = 0, in thousandths of the picture."""
+    away = abs(u)
+    return [
+        (u**2 * 3600 + (v - 120) ** 2 * 1296 < 4665600, (190, 150, 125)),
+        ((away < 14) & (v > 160) & (v < 200), (180, 140, 115)),
+        ((away * 1000 < 76000 - abs(v - 310) * 96) & (v > 190) & (v < 480), (45, 60, 110)),
+        ((abs(away * 100 - 9200 - (v - 210) * 6) < 1800) & (v > 210) & (v < 490), (45, 60, 105)),
+        ((abs(away * 100 - 3600 - (v - 480) * 3) < 2900) & (v >= 480) & (v < 840), (40, 40, 48)),
+        ((abs(away - 48) < 36) & (v >= 820) & (v < 860), (20, 20, 20)),
+    ]
+
+
+def _blurred(picture: NDArray[np.int64], size: int) -> NDArray[np.int64]:
+    """A box filter of *size*, odd, in integers."""
+    half = size // 2
+    padded = np.pad(picture, ((half + 1, half), (half + 1, half), (0, 0)), "edge")
+    sums = padded.cumsum(0).cumsum(1)
+    added = sums[size:, size:] - sums[:-size, size:] - sums[size:, :-size] + sums[:-size, :-size]
+    blurred: NDArray[np.int64] = added // (size * size)
+    return blurred
+
+
+def input_image(card: ModelCard, width: int, height: int) -> NDArray[np.uint8]:
+    """Returns the golden input of *card* in RGB: its .npy file, or the generated picture.
+
+    :raises CardError: the file is not an array ``[h, w, 3]`` of uint8, or too large.
+    """
+    golden = card.document.golden
+    if golden is None or golden.input is None:
+        return golden_image(width, height)
+    path = card.path.parent / golden.input
+    try:
+        if path.stat().st_size > MAX_INPUT_BYTES or not path.is_file():
+            raise CardError(
+                f"{card.path}: golden.input: larger than {MAX_INPUT_BYTES >> 20} MiB, or no file"
+            )
+        array: NDArray[np.uint8] = np.load(path, allow_pickle=False)
+    except (OSError, ValueError, EOFError) as e:
+        raise CardError(f"{card.path}: golden.input: {golden.input!r}: {e}") from None
+    if array.dtype != np.uint8 or array.ndim != 3 or array.shape[2] != 3 or array.size == 0:
+        raise CardError(f"{card.path}: golden.input: expected uint8 [height, width, 3], RGB")
+    return np.ascontiguousarray(array)
