@@ -7,7 +7,7 @@ requirement therefore keeps that model until the user chooses another one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -17,6 +17,10 @@ from edgesdk.errors import ModelError
 from edgesdk.files import write_atomically
 from edgesdk.models.download import locked, storage_error
 from edgesdk.stores import check_document
+
+StoredChoices = Callable[[], Mapping[str, str] | None]
+"""Returns the model names by requirement with which values were stored. None means that values may
+exist without such a record, as earlier releases left them."""
 
 _FORMAT = 1
 _MAX_BYTES = 16 << 20

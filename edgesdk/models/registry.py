@@ -26,7 +26,7 @@ from edgesdk.errors import (
 )
 from edgesdk.models.card import ModelCard, at_size, load_card
 from edgesdk.models.card_schema import PackageSource, Sha256
-from edgesdk.models.choices import ChoiceStore, ModelChoices, read_choices, write_choices
+from edgesdk.models.choices import ChoiceStore, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
 from edgesdk.models.remote import TIMEOUT_S, Progress
 from edgesdk.models.requirements import TASKS as TASKS
@@ -260,53 +260,48 @@ class ModelRegistry:
 
     @contextmanager
     def choosing(
-        self,
-        progress: Progress | None = None,
-        *,
-        copy: Path | None = None,
-        update_copy: bool = True,
-        has_values: bool = False,
+        self, progress: Progress | None = None, *, stored: StoredChoices = dict
     ) -> Iterator[Callable[[str], ModelCard]]:
         """Yields a :meth:`resolve` for applications that are about to run.
 
         A requirement without a recorded choice gets its model as by :meth:`obtain`. If the block
         succeeds, all choices are recorded, and only :meth:`choose` changes them afterwards.
 
-        copy: a file outside the cache that also holds the choices, so that they outlive it.
-        has_values: the caller has stored values. If neither the cache nor the copy has choices, an
-        earlier release stored them, and requirements resolve as they did there.
+        stored: consulted only for a requirement that the cache has no choice for.
         """
-        copied = None if copy is None else read_choices(copy)
-        earlier = has_values and copied is None and not self._choices.exists()
+        is_new = not self._choices.exists()
         chosen: dict[str, str] = {}
+
+        def used_before(reference: str) -> str:
+            known = stored()
+            if known is None and is_new:
+                return next((one.card.name for one in self._ranked(reference, earlier=True)), "")
+            return (known or {}).get(reference, "")
 
         def resolve(reference: str) -> ModelCard:
             sized = _SIZED.fullmatch(reference)
             if sized:
                 return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
             if reference not in chosen and self.is_requirement(reference):
-                name = copied.chosen.get(reference, "") if copied else ""
-                if earlier:
-                    name = next((o.card.name for o in self._ranked(reference, earlier=True)), "")
-                chosen[reference] = self._choose_for_run(reference, name, progress)
+                chosen[reference] = self._choose_for_run(reference, used_before, progress)
             return self.resolve(chosen.get(reference, reference))
 
         yield resolve
         try:
-            if not chosen.items() <= self._choices.read().chosen.items():
+            if chosen and not chosen.items() <= self.choices().items():
                 with self._choices.editing() as choices:
                     choices.chosen |= chosen
-            before = copied.chosen if copied else {}
-            if copy is not None and update_copy and not chosen.items() <= before.items():
-                write_choices(copy, ModelChoices(chosen=before | chosen))
         except ModelError as error:
             log.warning("the choice of models was not recorded: %s", error)
 
-    def _choose_for_run(self, reference: str, used: str, progress: Progress | None) -> str:
-        """Returns a model's name. used: the one to keep if the cache has recorded none."""
+    def _choose_for_run(
+        self, reference: str, used_before: Callable[[str], str], progress: Progress | None
+    ) -> str:
+        """Returns the name of the model for the requirement *reference*."""
         ranked = self._ranked(reference)
         kept = self._recorded(reference, ranked)
-        kept = kept or next((one for one in ranked if one.card.name == used), None)
+        if kept is None and (name := used_before(reference)):
+            kept = next((one for one in ranked if one.card.name == name), None)
         if kept is not None:
             self._announce(reference, kept, ranked)
             return kept.card.name

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 from edgesdk.errors import EdgeError, ModelError, ModelNotFound, NetworkUnavailable, UsageError
@@ -33,6 +33,7 @@ MAX_FILE_BYTES = 2 << 30
 TIMEOUT_S = 30.0
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
+_Result = TypeVar("_Result")
 _POLL_S = 0.1
 _MAX_RESUMES = 20
 _SEGMENT = r"[A-Za-z0-9][A-Za-z0-9._-]*"
@@ -201,21 +202,28 @@ def _send(
     """Sends in a thread: name resolution has no timeout, and each address of a host its own."""
     import httpx
 
-    sent: Future[httpx.Response] = Future()
-
-    def send() -> None:
-        try:
-            sent.set_result(client.send(request, stream=True))
-        except Exception as error:
-            sent.set_exception(error)
-
-    threading.Thread(target=send, name="download", daemon=True).start()
+    sent = in_daemon_thread(lambda: client.send(request, stream=True), "download")
     deadline = monotonic() + timeout_s
     while not wait([sent], _POLL_S).done:
         waiting()
         if monotonic() > deadline:
             raise httpx.ConnectTimeout("")
     return sent.result()
+
+
+def in_daemon_thread(work: Callable[[], _Result], name: str) -> Future[_Result]:
+    """Starts *work*, which may block for ever: unlike an executor's, this thread cannot delay the
+    exit of the process."""
+    ended: Future[_Result] = Future()
+
+    def run() -> None:
+        try:
+            ended.set_result(work())
+        except Exception as error:
+            ended.set_exception(error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return ended
 
 
 def _check_status(url: str, response: httpx.Response) -> None:

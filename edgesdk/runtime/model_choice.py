@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import logging
 import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import wait
 from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
+from typing import TypeVar
 
 from edgesdk.errors import ModelError, NetworkUnavailable
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.models import ModelRegistry
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.choices import ModelChoices, read_choices, write_choices
+from edgesdk.models.remote import in_daemon_thread
 from edgesdk.runtime.model_manager import Progress, download_progress, no_progress
 from edgesdk.runtime.node_spec import NodeSpec, Pairs
 
+log = logging.getLogger(__name__)
+
 # In the history's folder, so that the choices move with the values that depend on them.
 _COPY = "model-choices.json"
+_DISK_S = 2.0
+_Result = TypeVar("_Result")
 
 
 def compile_with_choices(
@@ -33,16 +44,52 @@ def compile_with_choices(
     """
     own = spec.config.history
     history = archive or (Path(own.path) if own else None)
-    has_values = False
-    with suppress(OSError):
-        has_values = history is not None and any(history.glob("*/????-??-??"))
-    with registry.choosing(
-        download_progress(progress, cancel or threading.Event()),
-        copy=None if history is None else history / _COPY,
-        update_copy=archive is None,
-        has_values=has_values,
-    ) as resolve:
+    references: list[str] = []
+
+    @cache
+    def stored() -> Mapping[str, str] | None:
+        return {} if history is None else _unless_hung(partial(_read_copy, history))
+
+    downloading = download_progress(progress, cancel or threading.Event())
+    with registry.choosing(downloading, stored=stored) as choose:
+
+        def resolve(reference: str) -> ModelCard:
+            references.append(reference.partition("@")[0])
+            return choose(reference)
+
         # Applications without cameras here run operators for peers, whose ids depend on the model.
         with suppress(ModelError, NetworkUnavailable):
             spec.idle(resolve)
-        return spec.compile(resolve, since)
+        plan = spec.compile(resolve, since)
+    if history is not None and archive is None:
+        try:
+            chosen = {key: name for key, name in registry.choices().items() if key in references}
+            if chosen:
+                _unless_hung(partial(_update_copy, history, chosen))
+        except ModelError as error:
+            log.warning("the history has no copy of the model choices: %s", error)
+    return plan
+
+
+def _read_copy(history: Path) -> Mapping[str, str] | None:
+    """See :data:`~edgesdk.models.choices.StoredChoices`."""
+    try:
+        if (copy := read_choices(history / _COPY)) is not None:
+            return copy.chosen
+        return None if any(history.glob("*/????-??-??")) else {}
+    except (ModelError, OSError) as error:
+        log.warning("the history's copy of the model choices is not used: %s", error)
+        return None
+
+
+def _update_copy(history: Path, chosen: dict[str, str]) -> None:
+    before = (read_choices(history / _COPY) or ModelChoices()).chosen
+    if not chosen.items() <= before.items():
+        write_choices(history / _COPY, ModelChoices(chosen=before | chosen))
+
+
+def _unless_hung(work: Callable[[], _Result]) -> _Result | None:
+    """Returns the result of *work*, or None if the disk does not respond: analysis goes on without
+    the history."""
+    ended = in_daemon_thread(work, "model-choices")
+    return ended.result() if wait([ended], _DISK_S).done else None

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 import socket
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from edgesdk.cli import serve
 from edgesdk.cli.serve import join_command, write_config
 from edgesdk.cluster.join import JoinToken
 from edgesdk.config import load_config
@@ -58,3 +60,19 @@ def test_a_port_that_is_taken_costs_no_token_and_another_is_chosen_as_told(
         with file.open("a") as end:
             end.write("[cluster]\n")
         assert f"{len(file.read_text().splitlines())}: [cluster] is there twice" in refusal()
+
+
+def test_model_and_tiles_are_checked_and_reach_the_configuration(
+    in_process: Callable[..., tuple[int, str, str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[Path] = []
+    monkeypatch.setattr(serve, "run_agent", lambda file, **options: started.append(file))
+    monkeypatch.setattr(serve, "_check_port", lambda **options: None)
+    monkeypatch.setattr(serve, "_runs_already", lambda: False)
+    assert "expected a detector" in in_process("serve", "--model", "text-angle")[2]
+    assert "did you mean 'yolox-s'" in in_process("serve", "--model", "yoloxs")[2]
+    assert in_process("serve", "--model", "yolox-s", "--tiles")[0] == 0
+    (file,) = started
+    served = load_config(file).serve
+    assert served is not None
+    assert (served.model, served.tiles) == ("yolox-s", True)

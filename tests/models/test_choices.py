@@ -6,6 +6,7 @@ import hashlib
 import logging
 import shutil
 import socket
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,9 +20,10 @@ from edgesdk.graph.ladders import in_classes_of
 from edgesdk.models import ModelRegistry
 from edgesdk.models import registry as registry_module
 from edgesdk.models.remote import MIRROR_VARIABLE
-from edgesdk.runtime import Node
+from edgesdk.runtime import Node, model_choice
 from edgesdk.runtime.model_choice import compile_with_choices
 from tests.conftest import Cards
+from tests.waiting import PATIENCE
 
 PERSON, CAR = "detect, has class person", "detect, has class car"
 
@@ -126,7 +128,7 @@ def test_unreadable_choices_are_an_error_and_stay(tmp_path: Path, text: str) -> 
 
 
 @pytest.fixture
-def compiled(tmp_path: Path) -> Callable[[], str]:
+def compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
     """Compiles an application that records to a history; returns its model's name."""
 
     @edge.app
@@ -135,6 +137,7 @@ def compiled(tmp_path: Path) -> Callable[[], str]:
 
     node = NodeConfig(cache=str(tmp_path / "cache"), state=str(tmp_path / "state"))
     config = Config(node=node, history=HistoryConfig(path=str(tmp_path / "history")))
+    monkeypatch.setattr(model_choice, "_DISK_S", PATIENCE)
     spec = Node([cars], {"yard": "synthetic:"}, config=config).spec
 
     def compile_it() -> str:
@@ -158,6 +161,19 @@ def test_an_earlier_releases_history_keeps_its_model_without_a_cache(
 ) -> None:
     (tmp_path / "history" / "yard" / "2026-01-01").mkdir(parents=True)
     assert compiled() == "objects-ssd"
+
+
+def test_a_history_that_hangs_does_not_block_the_start(
+    tmp_path: Path, compiled: Callable[[], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responds = threading.Event()
+    monkeypatch.setattr(model_choice, "read_choices", lambda file: responds.wait() and None)
+    monkeypatch.setattr(model_choice, "_DISK_S", 0.01)
+    install(tmp_path / "cache", "yolox-tiny")
+    try:
+        assert compiled() == "yolox-tiny"
+    finally:
+        responds.set()
 
 
 def test_a_rung_reports_the_classes_of_the_first_model() -> None:

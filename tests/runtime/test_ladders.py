@@ -64,6 +64,29 @@ def test_under_load_records_tell_their_rung_and_which_model_it_was(
     assert totals == sorted(totals), "counts go on from rung to rung"
 
 
+def test_a_rung_with_another_spelling_and_ids_reports_those_of_the_first_model(
+    cards: Cards, measured: Config, tmp_path: Path
+) -> None:
+    source = Path(cards.cells)
+    (tmp_path / "cells.onnx").symlink_to(source.with_suffix(".onnx"))
+    other = tmp_path / "cells.toml"
+    other.write_text(
+        source.read_text().replace('1 = "bright"', '5 = "BRIGHT"') + "class_offset = 4"
+    )
+    (file,) = (tmp_path / "state" / "ladders").glob("*.json")
+    file.write_text(file.read_text().replace(cards.cells, str(other)))
+    found: list[dict[str, Any]] = []
+
+    def classes() -> set[tuple[str, int]]:
+        ok = [r for r in list(found) if r["rung"] == 1 and r["state"] == "ok"]
+        return {(i["label"], i["label_id"]) for r in ok for i in r["outputs"]["found"]["items"]}
+
+    app = bright(cards.slow_cells, 0.8)
+    with Node([app], {"yard": LIVE}, config=measured, on_result=found.append):
+        wait_for(classes)
+    assert classes() == {("bright", 1)}
+
+
 def planned(config: Config, *apps: edge.Application[Any]) -> edge.ExecutionPlan:
     """Returns what a node would run."""
     node = Node(apps, {"yard": LIVE}, config=config)
