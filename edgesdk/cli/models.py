@@ -289,7 +289,7 @@ def verify(
 
     card = ModelRegistry(cache).resolve(name)
     verdicts = []
-    for verdict in run_golden(card):
+    for verdict in run_golden(card, recording=record):
         verdicts.append(verdict)
         if not as_json:
             _tell_verdict(verdict)
@@ -344,15 +344,14 @@ def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
             f"{card.name} ran on no backend, so no outputs were recorded; edgesdk doctor says "
             f"which backends work"
         )
-    target = card.path.with_name(f"{card.name}.golden.json")
+    golden = card.document.golden
+    target = card.path.parent / (golden.outputs if golden else f"{card.name}.golden.json")
     try:
         target.write_bytes(record_golden(ran[0]))
     except OSError as e:
         raise CardError(f"{target} cannot be written: {e.strerror}") from None
-    print(
-        f'wrote {target}; the card takes it with: golden = {{ outputs = "{target.name}" }}',
-        file=sys.stderr,
-    )
+    how = f'; the card takes it with: golden = {{ outputs = "{target.name}" }}'
+    print(f"wrote {target}{'' if golden else how}", file=sys.stderr)
 
 
 def _describe(card: ModelCard, origin: str) -> dict[str, Any]:

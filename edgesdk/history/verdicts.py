@@ -71,7 +71,8 @@ def export_coco(root: Path, verdicts: Iterable[Verdict], out: IO[bytes]) -> int:
     for one in verdicts:
         by_frame.setdefault((one.camera, one.utc_ns), []).append(one)
     labels = {one.label for found in by_frame.values() for one in found}
-    categories = {label: number for number, label in enumerate(sorted(labels), 1)}
+    spelling = {label.casefold(): label for label in sorted(labels)}  # one category for Car and car
+    categories = {label: number for number, label in enumerate(sorted(spelling.values()), 1)}
     images: list[dict[str, Any]] = []
     annotations: list[dict[str, Any]] = []
     archive = Archive(root)
@@ -99,7 +100,7 @@ def export_coco(root: Path, verdicts: Iterable[Verdict], out: IO[bytes]) -> int:
                     {
                         "id": len(annotations) + 1,
                         "image_id": image["id"],
-                        "category_id": categories[one.label],
+                        "category_id": categories[spelling[one.label.casefold()]],
                         "bbox": [round(v, 2) for v in (x1, y1, x2 - x1, y2 - y1)],
                         "area": round((x2 - x1) * (y2 - y1), 2),
                         "iscrowd": 0,

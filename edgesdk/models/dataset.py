@@ -207,7 +207,7 @@ def _names_near(folder: Path) -> dict[int, str]:
     for file in (root / name for root in (folder, folder / "labels") for name in _NAME_FILES):
         if file.is_file():
             try:
-                return parse_labels(_text(file))
+                return parse_labels(_text(file), str(file))
             except CardError as error:
                 raise UsageError(f"{file}: {error}") from None
     above = (parent / "data.yaml" for parent in folder.absolute().parents[:2])

@@ -94,7 +94,8 @@ class Profiler:
         config = Config() if self.config is None else load_config(self.config)
         cache = None if config.node.cache is None else Path(config.node.cache)
         registry = ModelRegistry() if cache is None else ModelRegistry(cache)
-        plan = compile_applications([(app, "camera") for app in apps], registry.resolve)
+        with registry.choosing() as resolve:  # as the test runs will, also if they are offline
+            plan = compile_applications([(app, "camera") for app in apps], resolve)
         ids = tuple(sorted(p.id for p in plan.operators if p.role != "source"))
         shared = tuple(
             f"{p.name} {p.id[:8]}"
