@@ -24,7 +24,7 @@ from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.log import log_to_stderr
 from edgesdk.redaction import redact
 
-_COMMANDS = {
+COMMANDS = {
     "demo": ("demo:demo", "Watch four cameras share the work of a spike."),
     "run": ("run:run", "Run applications on cameras."),
     "serve": ("serve:serve", "Detect for Frigate and others, with all boxes."),
@@ -85,10 +85,10 @@ def command_line(called: Collection[str]) -> Any:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_root)
-    for name, (_, words) in _COMMANDS.items():
+    for name, (_, words) in COMMANDS.items():
         app.command(name, help=words)(_not_called)
     group: Any = typer.main.get_command(app)
-    for name in _COMMANDS.keys() & called:
+    for name in COMMANDS.keys() & called:
         group.commands[name] = typer.main.get_command(subcommand(name))
         group.commands[name].name = name
     return group
@@ -96,7 +96,7 @@ def command_line(called: Collection[str]) -> Any:
 
 def subcommand(name: str) -> typer.Typer:
     """Imports the subcommand *name*: a function, or an app of several."""
-    module, _, attribute = _COMMANDS[name][0].partition(":")
+    module, _, attribute = COMMANDS[name][0].partition(":")
     found = getattr(importlib.import_module(f"edgesdk.cli.{module}"), attribute)
     if isinstance(found, typer.Typer):
         return found
@@ -213,7 +213,7 @@ def _misuse(error: Any, words: list[str]) -> str:
     said = str(error.format_message())
     if said.startswith("No such command"):
         within = context is not None and context.parent is not None  # as in "models shw"
-        there = context.command.list_commands(context) if within else _COMMANDS
+        there = context.command.list_commands(context) if within else COMMANDS
         return f"{said} There are: {', '.join(there)}."
     for option in getattr(getattr(error, "param", None), "opts", ()):
         for word, after in zip(words, [*words[1:], ""], strict=True):

@@ -1,7 +1,8 @@
-"""Serves the HTTP interface of CodeProject.AI and DeepStack, for Blue Iris, Agent DVR and others.
+"""The CodeProject.AI and DeepStack HTTP API, for Blue Iris, Agent DVR and other NVRs.
 
-Clients post a JPEG and get boxes in its pixels. They read the answer of status 200 and little else,
-so an answer is sent before they give up, and says with ``success: false`` why it has no boxes.
+Clients post an image and receive bounding boxes in pixel coordinates. Most clients only parse
+responses with status 200, so a failure is reported as ``success: false`` with a reason, and is sent
+before the client times out.
 """
 
 from __future__ import annotations
@@ -54,12 +55,13 @@ def make_codeproject_app(
     patience_s: float = _PATIENCE_S,
     tiles: bool = False,
 ) -> Starlette:
-    """Makes the ASGI application.
+    """Creates the ASGI application.
 
-    default: gives the card of ``/v1/vision/detection``; ``/v1/vision/custom/NAME`` is the model of
-    that name, or *default* where there is none, since clients have names of CodeProject's own
-    models built in. patience_s: seconds until an answer is sent at the latest. tiles: split large
-    images into overlapping tiles, to find small objects.
+    default: returns the model card for ``/v1/vision/detection``. It is also the fallback for an
+    unknown name in ``/v1/vision/custom/NAME``, because clients hard-code the names of
+    CodeProject.AI's own models.
+    patience_s: the response deadline, in seconds.
+    tiles: split large images into overlapping tiles to detect small objects.
     """
 
     def card_of(name: str | None) -> ModelCard:
@@ -74,7 +76,7 @@ def make_codeproject_app(
             card = await asyncio.to_thread(card_of, request.path_params.get("model"))
         except (EdgeError, HTTPException, ClientDisconnect, asyncio.TimeoutError) as error:
             service.refuse(client, why)
-            return Answer(None, why, str(error) or "the picture did not come in time")
+            return Answer(None, why, str(error) or "timed out while receiving the image")
         service.load(card)
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[Answer] = loop.create_future()
@@ -95,14 +97,23 @@ def make_codeproject_app(
         try:
             return await asyncio.wait_for(ended, patience_s + 0.1)
         except asyncio.TimeoutError:
-            return Answer(None, "busy", "no node was done in time")
+            return Answer(None, "busy", "no node finished before the deadline")
 
     async def detect(request: Request) -> JSONResponse:
+        """Detects objects in an image, with the default model or the one named in the path. An
+        unknown name selects the default model. The multipart form has the file ``image`` (JPEG or
+        PNG, at most 24 MB) and, optionally, ``min_confidence`` (0 to 1, default 0.4). Returns up to
+        20 ``predictions`` in pixel coordinates, highest confidence first. A failed detection has
+        status 200, ``success: false`` and an ``error``.
+        """
         began = time.monotonic_ns()
         return _boxes(await find(request, began), began)
 
     async def infer(request: Request) -> JSONResponse:
-        """Answers ZoneMinder's pyzm, whose own server has this call alone."""
+        """Detects objects for ZoneMinder's pyzm client. Takes the same form as
+        ``/v1/vision/detection`` and returns ``detections``, each with ``label``, ``confidence`` and
+        ``box`` (x1, y1, x2, y2 in pixels), and ``error``.
+        """
         answer = await find(request, time.monotonic_ns())
         found = answer.detections
         rows = [] if found is None else zip(found.labels, found.scores, found.boxes, strict=True)
@@ -113,17 +124,21 @@ def make_codeproject_app(
         return JSONResponse({"detections": detections, "error": answer.why or None})
 
     async def models(request: Request) -> JSONResponse:
+        """Lists the detection models that ``/v1/vision/custom/{model}`` can run."""
         names = await asyncio.to_thread(_names, registry, offered=True)
         return JSONResponse({"success": True, "models": names, **_about("list")})
 
     async def status(request: Request) -> JSONResponse:
+        """Reports that the server is running. The version and update routes also return the edgesdk
+        version.
+        """
         said: dict[str, Any] = {"success": True}
         if request.url.path != "/v1/status/ping":
             said |= {"version": __version__, "message": "edgesdk", "updateAvailable": False}
         return JSONResponse(said)
 
     async def unknown(request: Request, error: Exception) -> JSONResponse:
-        words = f"{request.url.path} is not served here: edgesdk detects objects"
+        words = f"{request.url.path} is not supported: edgesdk only provides object detection"
         return JSONResponse({"success": False, "error": words, "code": 404}, 404)
 
     async def failed(request: Request, error: Exception) -> JSONResponse:
@@ -146,26 +161,31 @@ def make_codeproject_app(
 
 
 def _names(registry: ModelRegistry, *, offered: bool = False) -> list[str]:
-    """Lists the detectors. offered: without a publisher's model that has not been pulled, because
-    Blue Iris requests every model that is offered."""
+    """Lists the detection models.
+
+    offered: omit downloadable models that have not been pulled, because Blue Iris requests every
+    model that is offered.
+    """
     detectors = [e for e in registry.list() if e.card and e.card.task == "detect"]
     return [e.name for e in detectors if not offered or e.present or e.name in PACKAGED]
 
 
 class _BoundedRequest(Request):
-    """Ends a request whose body is too long, whether or not it says its length."""
+    """Limits the body size, with or without a Content-Length header."""
 
     async def stream(self) -> AsyncGenerator[bytes, None]:
         size = 0
         async for piece in super().stream():
             size += len(piece)
             if size > _MAX_PICTURE_BYTES:
-                raise EdgeError(f"a picture has {_MAX_PICTURE_BYTES >> 20} MB at most")
+                raise EdgeError(
+                    f"the image is larger than the limit of {_MAX_PICTURE_BYTES >> 20} MB"
+                )
             yield piece
 
 
 async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], float]:
-    """The picture of the form, BGR ``[height, width, 3]``, and the lowest score asked for."""
+    """Returns the form's image, BGR ``[height, width, 3]``, and the minimum confidence."""
     least = _SCORE
     data = b""
     bounded = _BoundedRequest(request.scope, request.receive)
@@ -176,9 +196,11 @@ async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], 
             elif name in ("min_confidence", "minconfidence"):
                 least = _score(value)
             elif name == "type" and value != "object":
-                raise EdgeError(f"edgesdk finds objects, not {value[:32]!r}")
+                raise EdgeError(
+                    f"type {value[:32]!r} is not supported: edgesdk only detects objects"
+                )
             elif name == "url":
-                raise EdgeError("edgesdk fetches no pictures: set ml_gateway_mode to image")
+                raise EdgeError("image URLs are not supported: set ml_gateway_mode to image")
     if not data:
         raise EdgeError("the form has no file called image")
     return await asyncio.to_thread(_decoded, data), least
@@ -197,21 +219,21 @@ def _score(text: str) -> float:
 def _decoded(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
     width, height = _size(data)
     if width * height > _MAX_PIXELS:
-        raise EdgeError(f"a picture of {width} x {height} is too large")
+        raise EdgeError(f"the image is too large: {width} x {height} pixels")
     image = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_COLOR)
     if image is None:
-        raise EdgeError("the file is no picture that can be read")
+        raise EdgeError("the image cannot be decoded")
     return np.asarray(image, np.uint8)
 
 
 def _size(data: bytes) -> tuple[int, int]:
-    """Returns width and height without decoding: a small file can hold a picture of gigabytes."""
+    """Returns width and height from the header, because a small file can decode to gigabytes."""
     if data[:2] == b"\xff\xd8":
         header = read_header(memoryview(data))
         return header.width, header.height
     if data.startswith(b"\x89PNG\r\n\x1a\n") and len(data) >= _PNG_SIZE.size:
         return _PNG_SIZE.unpack_from(data)
-    raise EdgeError("the file is no picture that can be read: expected JPEG or PNG")
+    raise EdgeError("the image cannot be decoded: expected JPEG or PNG")
 
 
 def _boxes(answer: Answer, began: int) -> JSONResponse:
@@ -219,7 +241,8 @@ def _boxes(answer: Answer, began: int) -> JSONResponse:
     if found is None:
         return _nothing(answer.why, began)
     took = answer.took_ns // 1_000_000
-    # Frigate's client of DeepStack breaks on more, and stops at the first weak one.
+    # Frigate's DeepStack client fails on more than 20 predictions, and stops reading at the first
+    # one with low confidence.
     found = found.select(np.argsort(-found.scores, kind="stable")[:_MOST])
     rows: Sequence[Any] = found.boxes.round().astype(int).tolist()
     sides = ("x_min", "y_min", "x_max", "y_max")

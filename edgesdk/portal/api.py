@@ -1,6 +1,6 @@
-"""Answers requests: a function takes a :class:`Call`, and returns a document or a response.
+"""The portal's HTTP API. A handler takes a :class:`Call` and returns a JSON document or a response.
 
-The pages use nothing else. :data:`ROUTES` says who may call what.
+The portal's pages use only this API. :data:`ROUTES` lists the role that each route requires.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Portal:
-    """Holds the parts of a running portal. *demo*: its cameras are generated."""
+    """The components of a running portal. *demo* is true if its cameras are synthetic."""
 
     accounts: Accounts
     cameras: Cameras
@@ -58,13 +58,13 @@ class Portal:
 
     @property
     def ownership(self) -> Ownership:
-        """Returns the rule for writes."""
+        """Returns the ownership policy that authorises writes."""
         return Ownership(self.accounts.database, self.cameras, self.programs)
 
 
 @dataclass(frozen=True)
 class Call:
-    """Holds a request of *user*, who has been checked."""
+    """A request by an authenticated *user*."""
 
     portal: Portal
     user: User
@@ -74,12 +74,14 @@ class Call:
 
     @property
     def cameras(self) -> Cameras:
-        """Returns those that the user may see."""
+        """Returns the cameras that are visible to the user."""
         return self.portal.cameras.tagged(self.user.tag)
 
     def job(self) -> sqlite3.Row:
-        """Returns the row of the job that the path names. Raises PortalError where there is none
-        for this user."""
+        """Returns the database row of the job in the path.
+
+        Raises PortalError if the job does not exist or is not visible to the user.
+        """
         row = self.portal.jobs.row(self.path["id"])
         if not self.cameras.has(json.loads(row["cameras"])):
             raise PortalError(f"there is no job {row['id']}", status=404)
@@ -90,15 +92,16 @@ class Call:
         try:
             return msgspec.json.decode(self.body, type=kind)
         except msgspec.DecodeError as error:
-            raise PortalError(f"the request: {error}") from None
+            raise PortalError(f"invalid request: {error}") from None
 
 
 @dataclass(frozen=True)
 class Route:
-    """Gives *answer* at *path* to users with at least *role*.
+    """Serves the handler *answer* at *path* to users with at least *role*.
 
-    changes: names what a request other than GET would change; its ownership is checked before
-    *answer* is called. A route that names nothing is for admins only, whatever its role.
+    changes: returns the resource that a request other than GET would modify. Its ownership is
+    checked before *answer* is called. If it returns None, the route is restricted to admins,
+    regardless of *role*.
     """
 
     method: str
@@ -112,7 +115,7 @@ class Route:
 def _named_list(call: Call) -> Owned:
     source = " ".join(call.query.get("source", "").split())[:100]
     if not source:
-        raise PortalError("say what the list is called: source=NAME")
+        raise PortalError("the camera list needs a name: pass source=NAME")
     return Owned("list", source)
 
 
@@ -135,6 +138,9 @@ def _own_account(call: Call) -> Owned:
 
 
 def _portal(call: Call) -> Any:
+    """Returns the current user, the available programs, and the sources and tags by which cameras
+    can be filtered.
+    """
     user = call.user
     programs = call.portal.programs.listed()
     return {
@@ -146,18 +152,34 @@ def _portal(call: Call) -> Any:
 
 
 def _points(call: Call) -> Response:
+    """Returns all visible cameras for the map, ordered by id, in little-endian binary: the count
+    (uint32), then arrays of longitudes and latitudes (float32, NaN if unknown), ids (uint32) and
+    states (uint8).
+    """
     return Response(call.cameras.points(), media_type="application/octet-stream")
 
 
 def _matches(call: Call) -> Response:
+    """Returns the ids of all matching cameras in ascending order, as little-endian uint32. Takes
+    the filters of ``/api/cameras``: ``q=``, ``bbox=``, ``state=``, ``source=``, ``tag=``,
+    ``height=``, ``ids=`` and ``after=``.
+    """
     return Response(call.cameras.matches(call.query), media_type="application/octet-stream")
 
 
 def _cameras(call: Call) -> Any:
+    """Lists cameras, ordered by id. Filter by ``q=`` (search words), ``bbox=``
+    (west,south,east,north), ``state=``, ``source=`` (camera list), ``tag=``, ``height=`` (minimum,
+    in pixels) or ``ids=`` (comma-separated). Page with ``after=`` (an id) and ``limit=`` (default
+    60, at most 1000).
+    """
     return {"cameras": call.cameras.find(call.query, admin=call.user.may("admin"))}
 
 
 def _snapshot(call: Call) -> Response:
+    """Returns a recent frame of the camera as a JPEG, or status 502 if the camera cannot be
+    read.
+    """
     camera = call.path["id"]
     if not call.cameras.has([camera]):
         raise PortalError(f"there is no camera {camera}", status=404)
@@ -179,6 +201,9 @@ class _Edited(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _edit_camera(call: Call) -> Any:
+    """Updates a camera. The JSON body may have ``name``, ``place``, ``tags``, ``lat`` and
+    ``lon``.
+    """
     fields = msgspec.to_builtins(call.read(_Edited))
     if "tags" in fields:
         fields["tags"] = " ".join(word for text in fields["tags"] for word in text.split())
@@ -195,8 +220,12 @@ class _Login(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _import(call: Call) -> Any:
-    """Reads a list, or asks the ONVIF cameras of the network. Stores it where the query has
-    ``store=1``, else only says what it would do."""
+    """Imports the camera list in the request body under the name ``source=``. Returns a preview of
+    the changes and the invalid rows; nothing is saved without ``store=1``. ``url=`` downloads the
+    list instead. ``onvif=1`` (admins only) discovers ONVIF cameras on the portal's network, with
+    ``user`` and ``password`` in a JSON body. A parameter such as ``column.uri=`` names the column
+    that holds a field.
+    """
     query, admin = call.query, call.user.may("admin")
     target = _named_list(call)
     source = str(target.key)
@@ -206,7 +235,7 @@ def _import(call: Call) -> Any:
     elif query.get("onvif") == "1":
         if not admin:
             raise PortalError(
-                "only admins may look for cameras in the portal's network", status=403
+                "only admins may discover cameras on the portal's network", status=403
             )
         login = call.read(_Login)
         data = onvif_list(login.user, login.password)
@@ -226,14 +255,15 @@ def _import(call: Call) -> Any:
         rows = [{name: getattr(one, name) for name in names} for one in listed.cameras[:20]]
         return {**found, "would": call.cameras.compare(source, listed), "preview": rows}
     if not listed.cameras:
-        raise PortalError(f"no row of the list can be used: {listed.mistakes[0]}")
+        raise PortalError(f"the list has no valid row: {listed.mistakes[0]}")
     with call.portal.ownership.writing(call.user, target):
         return {**found, "stored": call.cameras.store(source, listed, trusted=admin)}
 
 
 def _confine(listed: CameraList, tag: str, confining: set[str]) -> None:
-    """Gives each camera its author's *tag*, and none that would show it to other confined
-    accounts."""
+    """Adds the author's *tag* to each camera, and removes tags that would expose the camera to
+    other tag-restricted accounts.
+    """
     for camera in listed.cameras:
         if f" {tag} " not in f" {camera.tags} ":
             camera.tags = f"{camera.tags} {tag}"
@@ -242,6 +272,7 @@ def _confine(listed: CameraList, tag: str, confining: set[str]) -> None:
 
 
 def _add_program(call: Call) -> Any:
+    """Uploads the Python script in the request body as the program ``name=``."""
     target = _named_script(call)
     with call.portal.ownership.writing(call.user, target):
         call.portal.programs.add_script(str(target.key), call.body)
@@ -249,18 +280,27 @@ def _add_program(call: Call) -> Any:
 
 
 def _estimate(call: Call) -> Any:
+    """Estimates the resources and cost of a job without starting it. Takes the same JSON body as
+    ``POST /api/jobs``.
+    """
     return call.portal.jobs.estimate(call.read(NewJob))
 
 
 def _jobs(call: Call) -> Any:
+    """Lists the jobs that are visible to the user."""
     return {"jobs": call.portal.jobs.listed(call.cameras, admin=call.user.may("admin"))}
 
 
 def _add_job(call: Call) -> Any:
+    """Starts a job and returns its ``id``. The JSON body has ``program``, ``cameras`` (ids),
+    ``fps`` and ``seconds``. With ``trial`` set to true, the job runs for 20 s on the first camera
+    only.
+    """
     return {"id": call.portal.jobs.add(call.read(NewJob), call.user)}
 
 
 def _job(call: Call) -> Any:
+    """Returns a job's state, progress and recent results. Admins also get the end of its log."""
     row = call.job()
     process = call.portal.jobs.process(row["id"])
     document = job_document(call.cameras, row, process, admin=call.user.may("admin"))
@@ -270,12 +310,16 @@ def _job(call: Call) -> Any:
 
 
 def _stop_job(call: Call) -> Any:
+    """Stops a job. Its results are retained."""
     call.portal.jobs.stop(call.path["id"])
     return {}
 
 
 def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Callable[[Call], Any]:
     def answer(call: Call) -> Response:
+        """Downloads a job's output: ``results.csv`` is a table, ``results.jsonl`` has one JSON
+        record per line, and ``pictures.zip`` contains the images that the program saved.
+        """
         row = call.job()
         job = row["id"]
         reasons = call.cameras.reasons(json.loads(row["cameras"]), admin=call.user.may("admin"))
@@ -292,13 +336,14 @@ def _archive(file: Path, names: Names, reasons: object) -> Iterator[bytes]:
 
 
 def _newest_picture(call: Call) -> Response:
+    """Returns the image ``name`` from the job's latest result for a camera, as a JPEG."""
     results = call.portal.jobs.process(call.job()["id"]).results
     camera = f"c{call.path['camera']}"
     record = next((one for one in reversed(recent(results)) if one["camera"] == camera), None)
     picture = pictures_of(record).get(call.path["name"]) if record else None
     data = picture_bytes(results, picture) if picture else None
     if data is None:
-        raise PortalError("there is no such picture", status=404)
+        raise PortalError("there is no such image", status=404)
     return Response(data, media_type="image/jpeg")
 
 
@@ -311,15 +356,21 @@ class _Account(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _users(call: Call) -> Any:
+    """Lists all accounts with their roles and limits."""
     return {"users": call.portal.accounts.listed()}
 
 
 def _add_user(call: Call) -> Any:
+    """Creates an account and returns its ``invitation`` secret. The JSON body has ``name`` and,
+    optionally, ``role`` (default ``viewer``), the limits ``most_cameras`` and ``most_usd``, and a
+    ``tag`` that restricts the account to cameras with that tag.
+    """
     given = {"role": "viewer", **msgspec.to_builtins(call.read(_Account))}
     return {"invitation": call.portal.accounts.add(**given)}
 
 
 def _change_user(call: Call) -> Any:
+    """Updates an account from the JSON body: ``role``, ``most_cameras``, ``most_usd``, ``tag``."""
     given = msgspec.to_builtins(call.read(_Account))
     del given["name"]  # clients may send the whole account back; it cannot be renamed
     call.portal.accounts.change(call.path["id"], **given)
@@ -327,30 +378,37 @@ def _change_user(call: Call) -> Any:
 
 
 def _remove_user(call: Call) -> Any:
+    """Deletes an account."""
     call.portal.accounts.remove(call.path["id"])
     return {}
 
 
 def _invite_user(call: Call) -> Any:
+    """Returns a new ``invitation`` secret, with which the account's user sets a new password."""
     return {"invitation": call.portal.accounts.invite(call.path["id"])}
 
 
 def _revoke_token(call: Call) -> Any:
+    """Revokes an account's API token."""
     call.portal.accounts.revoke_token(call.path["id"])
     return {}
 
 
 def _account_id(call: Call) -> int:
     if call.user.id is None:
-        raise PortalError("a guest has no token: sign in", status=403)
+        raise PortalError("guests cannot have an API token: sign in first", status=403)
     return call.user.id
 
 
 def _new_token(call: Call) -> Any:
+    """Creates an API token for the current user, replacing the previous one. Send it as
+    ``Authorization: Bearer TOKEN``.
+    """
     return {"token": call.portal.accounts.new_token(_account_id(call))}
 
 
 def _revoke_own_token(call: Call) -> Any:
+    """Revokes the current user's API token."""
     call.portal.accounts.revoke_token(_account_id(call))
     return {}
 
@@ -362,10 +420,14 @@ class _Assignment(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _owners(call: Call) -> Any:
+    """Lists the camera lists and scripts with their owners."""
     return {"owners": call.portal.ownership.listed()}
 
 
 def _assign_owner(call: Call) -> Any:
+    """Assigns the owner of a camera list or script. The JSON body has ``kind`` (``list`` or
+    ``script``), ``name`` and ``owner`` (an account id, or null for none).
+    """
     wanted = call.read(_Assignment)
     call.portal.ownership.assign(Owned(wanted.kind, wanted.name), wanted.owner)
     return {}

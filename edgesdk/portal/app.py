@@ -1,4 +1,4 @@
-"""Defines the portal's web application: pages, sessions, and who may ask for what."""
+"""The portal's web application: pages, sessions and authorisation of API requests."""
 
 from __future__ import annotations
 
@@ -53,8 +53,11 @@ class _Acceptance(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
-    """Creates the ASGI application. *names*: those under which a proxy on this machine serves it by
-    HTTPS; without, it answers to this machine only."""
+    """Creates the ASGI application.
+
+    *names* are the host names under which a local reverse proxy serves the portal over HTTPS.
+    Without them, only requests addressed to localhost are accepted.
+    """
     behind = {name.lower() for name in names}
 
     def page(name: str) -> Callable[[Request], Awaitable[Response]]:
@@ -63,6 +66,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
         text = frame.substitute(name=name, title=name.capitalize(), body=body)
 
         async def answer(request: Request) -> Response:
+            """Returns a page of the portal, or redirects to ``/login`` if there is no session."""
             if await run_in_threadpool(_user, portal, request) is None:
                 return RedirectResponse("/login", 303)
             return Response(text, media_type="text/html")
@@ -70,15 +74,20 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
         return answer
 
     async def login_page(request: Request) -> Response:
+        """Returns the sign-in page, which also accepts invitation links."""
         return _file("login.html")
 
     async def static(request: Request) -> Response:
+        """Returns a style sheet, script or data file of the portal's pages."""
         name = request.path_params["name"]
         if not _FILE.fullmatch(name) or not (files("edgesdk.portal") / "page" / name).is_file():
             raise PortalError(f"there is no page {name[:60]!r}", status=404)
         return _file(name)
 
     async def sign_in(request: Request) -> Response:
+        """Signs in with ``name`` and ``password`` from the JSON body, and sets a session cookie
+        that is valid for 14 days.
+        """
         given = await _read(request, _SignIn)
         # Every connection comes from loopback; only the proxy can tell clients apart.
         client = ""
@@ -91,11 +100,15 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
         )
 
     async def accept(request: Request) -> Response:
+        """Accepts an invitation. The JSON body has the ``invitation`` secret and the account's new
+        ``password``. Sets a session cookie.
+        """
         given = await _read(request, _Acceptance)
         secret = await run_in_threadpool(portal.accounts.accept, given.invitation, given.password)
         return _begun(request, secret)
 
     async def sign_out(request: Request) -> Response:
+        """Ends the current session and deletes its cookie."""
         _check_origin(request)
         await run_in_threadpool(
             portal.accounts.end_session, request.cookies.get(_cookie(request), "")
@@ -122,7 +135,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             words = str(error) if isinstance(error, PortalError) else without_addresses(str(error))
             return _json({"error": redact(words)}, status)
         _log.error("%s: %s: %s", request.url.path, type(error).__name__, redact(str(error)))
-        return _json({"error": "the portal could not answer; its log says why"}, 500)
+        return _json({"error": "internal error; see the portal's log"}, 500)
 
     return Starlette(
         routes=[
@@ -148,11 +161,14 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
         if user is None:
             raise PortalError("sign in first", status=401)
         if not user.may(route.role):
-            raise PortalError(f"this needs the role {route.role}; you are {user.role}", status=403)
+            raise PortalError(
+                f"this requires the role {route.role}; your role is {user.role}", status=403
+            )
         return user
 
     def answer(request: Request, body: bytes) -> Response:
-        # After the body has arrived: a client can hold it back until its credentials have ended.
+        # Authorise again now that the body has arrived: a client could delay it until its
+        # credentials have been revoked.
         call = Call(portal, allowed(request), request.path_params, dict(request.query_params), body)
         if route.method != "GET":
             portal.ownership.check(call.user, route.changes(call))
@@ -162,9 +178,9 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
     async def endpoint(request: Request) -> Response:
         if route.method == "GET":
             return await run_in_threadpool(answer, request, b"")
-        if bearer_token(request) is None:  # the cookie authenticates, and browsers add it unasked
+        if bearer_token(request) is None:  # Browsers send the cookie with cross-site requests too.
             _check_origin(request)
-        # Nothing large is read for who may not send it.
+        # Authorise first, so that an unauthorised client cannot upload a large body.
         await run_in_threadpool(allowed, request)
         return await run_in_threadpool(answer, request, await _body(request, route.most_bytes))
 
@@ -183,10 +199,10 @@ def _cookie(request: Request) -> str:
 
 
 def _check_origin(request: Request) -> None:
-    """Raises PortalError for what another site's page sends in its visitor's name."""
+    """Raises PortalError for a cross-origin request (CSRF protection)."""
     origin = request.headers.get("origin")
     if origin is not None and urlsplit(origin).netloc != request.headers.get("host"):
-        raise PortalError("another site's page may not ask this", status=403)
+        raise PortalError("cross-origin requests are not allowed", status=403)
 
 
 async def _read(request: Request, kind: type[Any]) -> Any:
@@ -194,7 +210,7 @@ async def _read(request: Request, kind: type[Any]) -> Any:
     try:
         return msgspec.json.decode(await _body(request, 10_000), type=kind)
     except msgspec.DecodeError as error:
-        raise PortalError(f"the request: {error}") from None
+        raise PortalError(f"invalid request: {error}") from None
 
 
 async def _body(request: Request, most: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Defines the web surface's routes, and who may use them."""
+"""The node's HTTP application: web UI, health checks, metrics, status and previews."""
 
 from __future__ import annotations
 
@@ -47,31 +47,39 @@ def make_app(
     *,
     access: WebAccess | None = None,
 ) -> ASGIApp:
-    """Creates the ASGI application that shows *view* and *past* to those whom *access* admits; by
-    default to this process's user and root."""
+    """Creates the ASGI application that serves *view* and the recordings in *past*.
+
+    *access* decides which clients are admitted. The default is this process's user and root.
+    """
     registry = make_registry(view)
 
     async def metrics(request: Request) -> Response:
+        """Returns the node's metrics in the Prometheus text format."""
         return Response(
             generate_latest(registry), media_type="text/plain; version=0.0.4; charset=utf-8"
         )
 
     async def health(request: Request) -> Response:
+        """Liveness check. Returns the node's name, version and uptime in seconds."""
         now = view.snapshot()
         who = {"node": now.name, "version": now.version, "seconds": now.seconds}
         return _json({"schema": 1, "status": "ok", **who})
 
     async def ready(request: Request) -> Response:
+        """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
+        with the reasons in ``not_ready``.
+        """
         now = view.snapshot()
         blind = now.pool.blind if now.pool is not None else ""
-        waits = [*now.not_ready, *([f"detection is blind: {blind}"] if blind else [])]
+        waits = [*now.not_ready, *([f"detection is unavailable: {blind}"] if blind else [])]
         is_ready = now.ready and not blind
         document = {"schema": 1, "ready": is_ready, "not_ready": waits}
         return _json(document, 200 if is_ready else 503)
 
     async def cameras(request: Request) -> Response:
-        """Tells of each camera its state, and the results of each application on it; the devices
-        that models run on; and where results go."""
+        """Returns the state of each camera with its frame counts per application, and the state of
+        the node's inference devices and sinks.
+        """
         now = view.snapshot()
         found = {}
         for name, camera in now.cameras.items():
@@ -93,10 +101,18 @@ def make_app(
         )
 
     async def pool(request: Request) -> Response:
+        """Returns the status of the detector pool: nodes, load, clients and empty responses.
+        ``pool`` is null if the node does not serve a pool.
+        """
         now = view.snapshot()
         return _json(PoolDocument(node=now.name, pool=now.pool))
 
     async def preview(request: Request) -> Response:
+        """Returns a live preview of a camera with its detections drawn in. ``kind`` is ``jpg`` for
+        one image or ``mjpg`` for an MJPEG stream. ``size=large`` selects the larger size, and
+        ``regions=1`` also draws the inference regions. The status is 404 for an unknown camera, and
+        503 before the first frame or when there are too many viewers.
+        """
         name, kind = request.path_params["name"], request.path_params["kind"]
         large = request.query_params.get("size") == "large"
         regions = request.query_params.get("regions") == "1"
@@ -107,19 +123,20 @@ def make_app(
                 return hub.stream(name, large=large, regions=regions)
             picture = await hub.still(name, large=large, regions=regions)
             if not picture:
-                return PlainTextResponse("there is no picture yet\n", 503)
+                return PlainTextResponse("no frame has been received yet\n", 503)
             return Response(picture, media_type="image/jpeg")
         except TooManyViewers as error:
             return PlainTextResponse(f"{error}\n", 503, headers={"Retry-After": "10"})
 
     async def page(request: Request) -> Response:
+        """Returns a page, style sheet or script of the web UI."""
         name, kind = _PAGE[request.url.path]
         content = (files("edgesdk.web") / "page" / name).read_bytes()
         return Response(content, media_type=kind)
 
     async def failed(request: Request, error: Exception) -> Response:
         _log.error("%s: %s: %s", request.url.path, type(error).__name__, redact(str(error)))
-        return PlainTextResponse("the node could not answer; its log says why\n", 500)
+        return PlainTextResponse("internal error; see the node's log\n", 500)
 
     return Starlette(
         routes=[

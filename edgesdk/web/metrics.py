@@ -1,4 +1,4 @@
-"""Exports the node's counters to Prometheus, from one snapshot for each scrape."""
+"""Prometheus metrics of a node. Each scrape reads one consistent snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from edgesdk.snapshot import HistogramView, NodeSnapshot, NodeView, PoolView
 
 
 def make_registry(view: NodeView) -> CollectorRegistry:
-    """Creates a registry of its own, without other metrics of the process."""
+    """Creates a private registry, so that other metrics in the process are not exported."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(view))
     ProcessCollector(registry=registry)
@@ -39,10 +39,10 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         now = self._view.snapshot()
-        info = InfoMetricFamily("edgesdk_node", "The node and its version.")
+        info = InfoMetricFamily("edgesdk_node", "Node name and edgesdk version.")
         info.add_metric([], {"node": now.name, "version": now.version})
         yield info
-        yield _gauge("ready", "1 once every session is warm.", [], [((), now.ready)])
+        yield _gauge("ready", "1 once all models are loaded and warmed up.", [], [((), now.ready)])
         yield _gauge("uptime_seconds", "Seconds since the node started.", [], [((), now.seconds)])
         yield from _frames(now)
         yield from _cameras(now)
@@ -58,27 +58,41 @@ def _frames(now: NodeSnapshot) -> Iterator[Metric]:
     counts = [((app, n), c) for app, on in now.applications.items() for n, c in on.cameras.items()]
 
     def rows(**fields: str) -> Rows:
-        """Counts of frames, each with one more label."""
+        """Yields the frame counts in *fields*, using each key as an additional label value."""
         for at, counted in counts:
             for label, name in fields.items():
                 yield (*at, label), getattr(counted.frames, name)
 
     captured = ((at, counted.frames.captured) for at, counted in counts)
-    yield _counter("frames_captured", "Frames that reached the application.", labels, captured)
+    yield _counter("frames_captured", "Frames received by the application.", labels, captured)
     skipped = rows(sample="skipped_sample", gate="held")
-    yield _counter("frames_skipped", "Frames that a selector left out.", [*labels, "by"], skipped)
+    yield _counter(
+        "frames_skipped",
+        "Frames skipped by a selector (sampling or gate).",
+        [*labels, "by"],
+        skipped,
+    )
     passed = ((at, counted.frames.passed) for at, counted in counts)
     yield _counter("frames_passed", "Frames that passed the selectors.", labels, passed)
-    what = "Passed frames by how they ended; the rest is in flight."
+    what = "Passed frames by final state. The remainder is in flight."
     ended = rows(ok="ok", late="late", dropped="dropped", failed="failed")
     yield _counter("frames_ended", what, [*labels, "state"], ended)
     dropped = (((*at, r), n) for at, c in counts for r, n in c.dropped_by_reason.items())
     yield _counter("frames_dropped", "Dropped frames by reason.", [*labels, "reason"], dropped)
     accuracy = ((at, counted.accuracy) for at, counted in counts)
-    yield _gauge("accuracy", "Share that is found of what the best rung finds.", labels, accuracy)
+    yield _gauge(
+        "accuracy",
+        "Accuracy at the current degradation level, relative to the best level.",
+        labels,
+        accuracy,
+    )
     numbers = (((*at, *field), n) for at, counted in counts for field, n in _numbers(counted))
-    yield _gauge("output", "Numbers in the last outputs.", [*labels, "output", "field"], numbers)
-    yield _histogram("latency_seconds", "Seconds from capture to result.", labels, now.latency)
+    yield _gauge(
+        "output", "Numeric fields of the latest outputs.", [*labels, "output", "field"], numbers
+    )
+    yield _histogram(
+        "latency_seconds", "Latency from capture to result, in seconds.", labels, now.latency
+    )
 
 
 def _numbers(counted: CameraFrames) -> Iterator[tuple[tuple[str, str], float]]:
@@ -91,17 +105,22 @@ def _numbers(counted: CameraFrames) -> Iterator[tuple[tuple[str, str], float]]:
 def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
     cameras = now.cameras.items()
     states = (((n, s), c.state == s) for n, c in cameras for s in get_args(CameraState))
-    yield _gauge("camera_state", "1 for the state a camera is in.", ["camera", "state"], states)
+    yield _gauge(
+        "camera_state",
+        "1 for the camera's current state, 0 for the others.",
+        ["camera", "state"],
+        states,
+    )
     fps = (((name,), camera.fps) for name, camera in cameras)
-    yield _gauge("camera_fps", "Frames that arrive a second.", ["camera"], fps)
+    yield _gauge("camera_fps", "Frames received per second.", ["camera"], fps)
     for metric, field, what in (
-        ("frames", "frames", "Frames that arrived."),
-        ("restarts", "restarts", "Restarts of the camera's worker."),
-        ("incarnations", "incarnations", "Times the stream began anew."),
-        ("damaged", "damaged", "Pictures that were damaged or cut off."),
+        ("frames", "frames", "Frames received from the camera."),
+        ("restarts", "restarts", "Restarts of the camera's capture worker."),
+        ("incarnations", "incarnations", "Times the stream started or restarted."),
+        ("damaged", "damaged", "Corrupt or truncated frames."),
         ("decode_errors", "damaged", "Deprecated: use edgesdk_camera_damaged_total."),
-        ("ring_full", "dropped_full", "Frames lost since readers held all slots."),
-        ("unrecorded", "unrecorded", "Frames that should have been recorded and were not."),
+        ("ring_full", "dropped_full", "Frames dropped because readers held all ring buffer slots."),
+        ("unrecorded", "unrecorded", "Frames that could not be recorded."),
     ):
         rows = [((name,), getattr(camera, field)) for name, camera in cameras]
         yield _counter(f"camera_{metric}", what, ["camera"], rows)
@@ -113,9 +132,11 @@ def _work(now: NodeSnapshot) -> Iterator[Metric]:
         key = (operator.kind, operator.id[:16])
         before = merged.get(key)
         merged[key] = operator.seconds if before is None else _sum(before, operator.seconds)
-    yield _histogram("operator_seconds", "One run of an operator.", ["operator", "id"], merged)
+    yield _histogram(
+        "operator_seconds", "Duration of one operator call, in seconds.", ["operator", "id"], merged
+    )
     inferences = (((model,), count) for model, count in now.inferences.items())
-    yield _counter("inferences", "Frames and crops that a model ran on.", ["model"], inferences)
+    yield _counter("inferences", "Frames and crops processed by the model.", ["model"], inferences)
     placed = now.placed
     requests: Rows = [
         (["here"], placed.executed - placed.received),
@@ -124,25 +145,32 @@ def _work(now: NodeSnapshot) -> Iterator[Metric]:
         (["twice"], placed.duplicates),
     ]
     what = (
-        "Inference requests by where they were done: here, here for another node, elsewhere; and "
-        "second results of what was done twice."
+        "Inference requests by where they ran: locally (here), locally for a peer "
+        "(here_for_others) or on a peer (elsewhere). Duplicate results are counted as twice."
     )
     yield _counter("requests", what, ["where"], requests)
     waiting = (((queue,), count) for queue, count in now.queues.items())
-    yield _gauge("queue_depth", "Entries that wait in a queue.", ["queue"], waiting)
+    yield _gauge("queue_depth", "Entries waiting in the queue.", ["queue"], waiting)
 
 
 def _devices(now: NodeSnapshot) -> Iterator[Metric]:
     devices = now.devices.items()
     executed = (((name,), device.executed) for name, device in devices)
-    yield _counter("device_requests", "Inference requests that a device did.", ["device"], executed)
+    yield _counter(
+        "device_requests", "Inference requests executed by the device.", ["device"], executed
+    )
     lost = (((name,), bool(device.lost)) for name, device in devices)
-    what = "1 while a device gets no work, since it is lost."
+    what = "1 while the device has failed and receives no requests."
     yield _gauge("device_lost", what, ["device"], lost)
     degrees = (((zone,), celsius) for zone, celsius in temperatures().items())
-    yield _gauge("temperature_celsius", "Of the board's thermal zones.", ["zone"], degrees)
+    yield _gauge(
+        "temperature_celsius",
+        "Temperature of the thermal zone, in degrees Celsius.",
+        ["zone"],
+        degrees,
+    )
     watts = (((rail,), power) for rail, power in powers().items())
-    yield _gauge("power_watts", "What the board draws, by supply rail.", ["rail"], watts)
+    yield _gauge("power_watts", "Power draw of the supply rail, in watts.", ["rail"], watts)
 
 
 def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
@@ -150,28 +178,45 @@ def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
     sinks = [((name, sink.kind), sink) for name, sink in now.sinks.items()]
     outcomes = ("delivered", "discarded")
     records = (((*at, o), getattr(sink, o)) for at, sink in sinks for o in outcomes)
-    what = "Records by what became of them."
+    what = "Records delivered or discarded by the sink."
     yield _counter("sink_records", what, [*labels, "outcome"], records)
     pending = ((at, sink.pending) for at, sink in sinks)
-    yield _gauge("sink_pending", "Records that wait for the receiver.", labels, pending)
+    yield _gauge("sink_pending", "Records waiting for delivery.", labels, pending)
     undurable = ((at, sink.undurable) for at, sink in sinks)
-    yield _gauge("sink_undurable", "Of these, those in memory only.", labels, undurable)
+    yield _gauge(
+        "sink_undurable",
+        "Pending records that are held in memory only, not on disk.",
+        labels,
+        undurable,
+    )
     retries = ((at, sink.retries) for at, sink in sinks)
-    yield _counter("sink_retries", "Deliveries that are tried again.", labels, retries)
+    yield _counter("sink_retries", "Delivery retries.", labels, retries)
     states = (((*at, s), sink.state == s) for at, sink in sinks for s in get_args(SinkState))
-    yield _gauge("sink_state", "1 for the state a sink is in.", [*labels, "state"], states)
+    yield _gauge(
+        "sink_state",
+        "1 for the sink's current state, 0 for the others.",
+        [*labels, "state"],
+        states,
+    )
 
 
 def _pool(now: PoolView) -> Iterator[Metric]:
-    what = "1 while nothing can be detected for other programs."
+    what = "1 while the detector pool cannot serve detections."
     yield _gauge("pool_blind", what, [], [((), bool(now.blind))])
-    yield _gauge("pool_possible", "Detections a second at most.", [], [((), now.possible)])
+    yield _gauge(
+        "pool_possible",
+        "Estimated capacity of the pool, in detections per second.",
+        [],
+        [((), now.possible)],
+    )
     loads = (((box.name,), box.load) for box in now.boxes if not box.away)
-    yield _gauge("pool_box_load", "How busy a box is, 0 to 1, while it is there.", ["box"], loads)
+    yield _gauge("pool_box_load", "Load of each online node, from 0 to 1.", ["box"], loads)
     answered = (((client.name,), client.answered) for client in now.clients)
-    yield _counter("pool_answered", "Requests that got an answer.", ["client"], answered)
+    yield _counter(
+        "pool_answered", "Requests answered with a detection result.", ["client"], answered
+    )
     nothing = (((client.name, r), n) for client in now.clients for r, n in client.nothing.items())
-    what = "Requests answered with nothing."
+    what = "Empty responses by reason."
     yield _counter("pool_nothing", what, ["client", "reason"], nothing)
 
 

@@ -68,7 +68,7 @@ def test_a_pool_that_detects_nothing_is_not_ready(server, scene, monkeypatch):
     monkeypatch.setattr(scene, "snapshot", lambda: now)
     answer = get(server, "/readyz")
     assert answer.status_code == 503
-    assert answer.json()["not_ready"] == ["detection is blind: no box has the model"]
+    assert answer.json()["not_ready"] == ["detection is unavailable: no box has the model"]
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:80", "127.0.0.1.evil", "", "a:b:c"])
