@@ -16,6 +16,7 @@ from edgesdk.history.evaluation import evaluate
 from edgesdk.history.pictures import jpeg_of
 from edgesdk.history.query import ask
 from edgesdk.history.verdicts import Verdict, export_coco, keep_verdict, read_verdicts
+from edgesdk.values import Detections
 
 _STEPS = 240
 # Trackers need the frames before the one that is looked at.
@@ -78,16 +79,14 @@ class PastPage:
             width, height = info.width, info.height
             for index, value in looked.detections.items():
                 planned = plan.operators[index]
-                items = value.to_json()["items"]
-                for item in items:
-                    x1, y1, x2, y2 = item["box"]
-                    item["box"] = [x1 / width, y1 / height, x2 / width, y2 / height]
+                regions = looked.regions.get(index, Detections.empty())
                 operators.append(
                     {
                         "name": planned.name,
                         "where": planned.location,
                         "applications": sorted(planned.applications),
-                        "items": items,
+                        "items": _items(value, width, height),
+                        "regions": _items(regions, width, height),
                     }
                 )
         else:
@@ -138,3 +137,12 @@ class PastPage:
         if at is None:
             return ()
         return self._archive.pictures(camera, at - _BEFORE_NS, at + _AFTER_NS)
+
+
+def _items(found: Detections, width: int, height: int) -> list[dict[str, Any]]:
+    """Returns *found* as JSON items, with boxes as fractions of the frame."""
+    items: list[dict[str, Any]] = found.to_json()["items"]
+    for item in items:
+        x1, y1, x2, y2 = item["box"]
+        item["box"] = [x1 / width, y1 / height, x2 / width, y2 / height]
+    return items

@@ -27,7 +27,9 @@ from edgesdk.history.values import ValueReader
 from edgesdk.runtime import Node
 from edgesdk.runtime.model_choice import compile_with_choices
 from edgesdk.runtime.model_manager import Progress, no_progress
-from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.runtime.pipeline_stages import Stage, StageGraph
+from edgesdk.runtime.score_heads import is_rescored
+from edgesdk.runtime.stored_values import EXACT
 
 # What it takes to decode a picture and look at it, when to pass one over takes 1.
 _DECODED = 20
@@ -208,7 +210,7 @@ class _Selection:
             needed[number] = gates.asked or bool(active.stages)
             frame = info.incarnation, info.sequence
             known = {
-                stage.index: values.has(stage.planned.id, frame, info.capture_utc_ns)
+                stage.index: _is_stored(values, stage, frame, info.capture_utc_ns)
                 for stage in active.stages
                 if stage.planned.role == "inference" and stage.index not in graph.heads
             }
@@ -244,3 +246,15 @@ def _gaps(seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int6
     times = np.r_[-_SOON_NS, np.sort(utc_ns[seen]), 1 << 62]
     after = np.searchsorted(times[1:-1], utc_ns) + 1
     return np.stack([utc_ns - times[after - 1], times[after] - utc_ns])
+
+
+def _is_stored(values: ValueReader, stage: Stage, frame: tuple[int, int], utc_ns: int) -> bool:
+    """Returns whether the inference *stage* can reuse a stored value. An exact application cannot
+    reuse detections that a score head has changed."""
+    key = stage.planned.id
+    if not stage.planned.exact or stage.planned.kind != "detect":
+        return values.has(key, frame, utc_ns)
+    found = values.value(key, frame, utc_ns, stage.stored_count(1))
+    if found is None:
+        return False
+    return not is_rescored(found.made_by) or values.has(key + EXACT, frame, utc_ns)

@@ -18,11 +18,12 @@ from edgesdk.cli.models import app as models
 from edgesdk.history.adaptation import examine
 from edgesdk.history.archive import Archive
 from edgesdk.history.node_history import LiveHistory
+from edgesdk.history.past import node_of_the_past
 from edgesdk.history.verdicts import Verdict, keep_verdict
 from edgesdk.models.score_head import LabelledPicture, brightened, gain_of
 from edgesdk.runtime import Node
 from edgesdk.runtime.score_heads import AdaptedModel
-from tests.conftest import Cards
+from tests.conftest import Cards, records_of
 from tests.history.conftest import NEVER
 from tests.waiting import PATIENCE
 
@@ -159,5 +160,17 @@ def test_verdicts_on_recorded_pictures_change_scores_until_they_are_undone(
     adapted = run()
     assert lamps_win(adapted) == 0
     assert adapted[0]["provenance"][0]["card"] == f"cells+{learnt['head']}"
+
+    # An exact application never takes adapted detections from the history.
+    later = tmp_path / "later"
+    run(history=LiveHistory(later, {"yard": NEVER}, NEVER, 0))
+    exact = edge.app(name="look", deadline="5s", exact=True)(look.function)
+    for app, lamps, inferences in ((exact, 120, 120), (exact, 120, 0), (look, 0, 0)):
+        out = tmp_path / f"again-{lamps}-{inferences}.jsonl"
+        with node_of_the_past(Archive(later), [app], ["yard"], 0, NEVER, out=out) as node, node:
+            assert node.wait(PATIENCE)
+        assert lamps_win(records_of(out)) == lamps
+        assert sum(node.summary().inferences.values()) == inferences
+
     assert adapt("--undo")["head"] is None
     assert lamps_win(run()) == 120

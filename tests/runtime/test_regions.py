@@ -12,6 +12,7 @@ import edgesdk as edge
 from edgesdk.history.archive import Archive
 from edgesdk.history.evaluation import evaluate
 from edgesdk.history.node_history import LiveHistory
+from edgesdk.history.page import PastPage
 from edgesdk.history.past import node_of_the_past
 from edgesdk.history.why import explain
 from edgesdk.integrations.tiles import TiledRequest
@@ -159,3 +160,5 @@ def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
     frame = evaluate(node.plan, "c", root / "c", rows, int(rows["utc_ns"][-1]))
     assert "motion region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].why
     assert "placed no crop there" in explain(node.plan, frame, (0.95, 0.95))[0].why
+    shown = PastPage(root, lambda: node.plan).moment("c", int(rows["utc_ns"][-1]))
+    assert shown["operators"][0]["regions"][-1]["box"] == [0, 0, 1, 1]
