@@ -1,4 +1,4 @@
-"""Implements ``edgesdk models adapt``: teaches a model the scene of a camera."""
+"""``edgesdk models adapt``: calibrates a detector's scores for one camera."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ __all__ = ["adapt"]
 
 
 class AdaptDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``models adapt --json`` prints. *head*: the one that counts from now on.
-    before, after: average precision on *pictures* that the new head had not seen, with *things* in
-    them."""
+    """The output of ``models adapt --json``.
+
+    head: the digest of the score head now in use.
+    before, after: average precision on *pictures* held-out frames that contain *things* objects.
+    """
 
     schema: Literal[1] = 1
     command: Literal["models adapt"] = "models adapt"
@@ -36,31 +38,46 @@ class AdaptDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def adapt(
-    name: Annotated[str, typer.Argument(metavar="MODEL", help="As the application names it.")],
+    name: Annotated[
+        str, typer.Argument(metavar="MODEL", help="The model, as the application names it.")
+    ],
     camera: Annotated[
-        str, typer.Option("--camera", metavar="NAME", help="A recorded camera, or NAME=URI.")
+        str, typer.Option("--camera", metavar="NAME", help="A camera with recordings, or NAME=URI.")
     ],
     since: Annotated[
-        str, typer.Option("--from", metavar="TIME", help='Since when: "7d", or a date and time.')
+        str,
+        typer.Option(
+            "--from",
+            metavar="TIME",
+            help="Use recordings since this time, such as 7d or a date and time.",
+        ),
     ] = "7d",
     until: Until = None,
     pictures: Annotated[
-        int, typer.Option("--pictures", metavar="N", help="Pictures to learn from at most.")
+        int, typer.Option("--pictures", metavar="N", help="Maximum number of training frames.")
     ] = 300,
     teacher: Annotated[
         str | None,
         typer.Option(
-            "--teacher", metavar="MODEL", help='The better model; "none": verdicts alone.'
+            "--teacher",
+            metavar="MODEL",
+            help='A more accurate model that labels the frames, or "none" to train on '
+            "annotations only. Default: chosen automatically.",
         ),
     ] = None,
-    undo: Annotated[bool, typer.Option("--undo", help="Forget what was learnt last.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Revert the latest adaptation.")] = False,
     history: HistoryFolder = None,
     config: ConfigFile = None,
     as_json: Json = False,
 ) -> None:
-    """Adapt a detector to a camera, in idle time.
+    """Calibrate a detector's scores for one camera.
 
-    It learns from people's verdicts on the node's page, and from a better model.
+    Trains on annotations from the node's web UI and on the labels of a more accurate model. Runs at
+    low CPU priority.
+
+    \b
+    Example:
+      edgesdk models adapt yolox-nano --camera yard --from 7d
     """
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.past import parse_span
@@ -83,10 +100,10 @@ def adapt(
     known = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
     if undo:
         if known.trial is None and known.head is None:
-            raise UsageError(f"{card.name} was not adapted to {camera}: there is nothing to undo")
+            raise UsageError(f"{card.name} is not adapted to {camera}, so there is nothing to undo")
         done, master = None, None
     else:
-        os.nice(10)  # live cameras come first; threads that come later inherit it
+        os.nice(10)  # Live cameras have priority. Threads started later inherit this.
         if film:
             chosen = film_pictures(uri, pictures)
         else:
@@ -99,7 +116,7 @@ def adapt(
             closing(open_sessions(registry, settings.node)) as loader,
             progress_display(as_json) as tell,
         ):
-            words = f"looking at {camera}" + (f", with {master.name}" if master else "")
+            words = f"processing {camera}" + (f", with {master.name}" if master else "")
             done = learn(
                 known, card, master, loader, chosen, lambda n: tell(words, min(1, n / pictures))
             )
@@ -121,16 +138,15 @@ def adapt(
         return
     if judged is not None:
         print(
-            f"{camera}: average precision {judged.after:.2f}, {judged.before:.2f} before, on "
-            f"{judged.pictures} pictures that the new scores had not seen, with {judged.things} "
-            "things"
+            f"{camera}: average precision {judged.after:.2f} (was {judged.before:.2f}) on "
+            f"{judged.pictures} held-out frames with {judged.things} objects"
         )
     print(_WORDS[document.outcome])
 
 
 _WORDS = {
-    "accepted": "they count from now on; to go back: --undo",
-    "trial": "they serve a tenth of the frames, until it is clear if they are better",
-    "refused": "they are no better, and are gone",
-    "undone": "what was learnt last is gone",
+    "accepted": "the new scores are now in use; revert with --undo",
+    "trial": "the new scores are on trial on 10% of the frames until the result is conclusive",
+    "refused": "the new scores are no better and were discarded",
+    "undone": "the latest adaptation was reverted",
 }

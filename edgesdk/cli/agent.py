@@ -1,7 +1,7 @@
-"""Implements ``edgesdk agent``: runs a node from a configuration file until it is stopped.
+"""``edgesdk agent``: runs a node from a configuration file until it is stopped.
 
-SIGHUP reads the file again; SIGTERM ends within two seconds. Here a node, its cluster and its web
-surface are put together.
+This module wires the node to its cluster member, integrations and web server. SIGHUP reloads the
+file. SIGTERM stops the node within two seconds.
 """
 
 from __future__ import annotations
@@ -42,21 +42,36 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _LOOK_S = 0.1
-# The dispatcher looks after its feeds fifty times a second; who is silent for so long is stuck.
+# The dispatcher polls its feeds 50 times per second, so this much silence means it is stuck.
 _STUCK_S = 5.0
-# So often it is looked whether a question chooses other cameras, or a ladder was measured.
+# Interval between checks for a changed camera query result or a new ladder.
 _CHOOSE_S = 30.0
-# A minute of recorded video that another node wants to be worked off.
+# Large enough for one minute of recorded video that a peer sends for processing.
 _FILL_BYTES = 64 << 20
 
 
 def agent(
-    config: Annotated[Path, typer.Option("--config", metavar="FILE", help="A TOML file.")],
+    config: Annotated[
+        Path,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Node configuration file (TOML): cameras, applications, sinks and cluster.",
+        ),
+    ],
     out: ResultsFile = None,
     as_json: Json = False,
     verbose: Verbose = False,
 ) -> None:
-    """Run a node until it is stopped; SIGHUP reads FILE again and keeps what did not change."""
+    """Run a node from a configuration file until it is stopped.
+
+    SIGHUP reloads the file without interrupting the parts that did not change. Exits with code 2 if
+    the configuration is invalid.
+
+    \b
+    Example:
+      edgesdk agent --config node.toml
+    """
     run_agent(config, out=out, as_json=as_json, verbose=verbose)
 
 
@@ -69,10 +84,10 @@ def run_agent(
     for_owners: bool = False,
     started: Callable[[Agent], object] = lambda agent: None,
 ) -> None:
-    """Runs the agent of the file *config* until a signal ends it, and prints its summary.
+    """Runs an agent from the file *config* until a signal stops it, then prints its summary.
 
-    for_owners: log as :func:`~edgesdk.log.log_for_owners` says, and print no summary. started:
-    called once, when it is up.
+    for_owners: use :func:`~edgesdk.log.log_for_owners` and print no summary.
+    started: called once the agent is running.
     """
     import msgspec
 
@@ -82,7 +97,7 @@ def run_agent(
     log_to_stderr(verbose=True)
     if for_owners:
         log_for_owners()
-    # A thread that computes in Python would hold the transport's up for 5 ms each time.
+    # By default, a CPU-bound Python thread would delay the transport thread by 5 ms per switch.
     sys.setswitchinterval(0.001)
     logging.getLogger("edgesdk.capture").setLevel(logging.INFO if verbose else logging.WARNING)
     manager = ServiceManager()
@@ -100,7 +115,7 @@ def run_agent(
         if made and not interrupts.left_behind:
             made[0].stop()
             ended = made[0].agent.node.summary()
-    # Imported last: they bring rich, and a node has its peers the sooner without.
+    # Imported late because rich is slow to import and would delay joining the cluster.
     from edgesdk.cli.display import NOTHING, summary_lines
     from edgesdk.cli.run import check_written
     from edgesdk.records import print_line
@@ -115,7 +130,7 @@ def run_agent(
 
 
 class Service:
-    """Runs an agent and its web surface, and handles signals."""
+    """Runs an agent and its web server, and handles signals."""
 
     def __init__(self, file: Path, out: Path | None) -> None:
         from edgesdk.config import load_config
@@ -143,13 +158,14 @@ class Service:
         self._mistake = ""
 
     def start(self) -> None:
-        """Starts the node. Raises EdgeError if the configuration is invalid or cannot be carried
-        out."""
+        """Starts the node. Raises EdgeError if the configuration is invalid or cannot be
+        applied.
+        """
         self.agent.start(cancel=interrupts.asked)
         self._started = True
-        self._start_integrations()  # a recorder waits for its answers, nobody for the page
+        self._start_integrations()  # Before the web UI, because an NVR is waiting.
         self._show(self.agent.node.config.web.listen)
-        # What the start has made stays: no collection looks at it again, and none is as long.
+        # Start-up objects live for good. Freezing them keeps later garbage collections short.
         gc.freeze()
         gc.enable()
         node = self.agent.node
@@ -172,7 +188,7 @@ class Service:
             if reloading is None and interrupts.hung_up.is_set():
                 interrupts.hung_up.clear()
                 manager.reloading()
-                # Models may have to be loaded: signals and the watchdog do not wait for that.
+                # A reload may load models, which must not delay signals or the watchdog.
                 reloading = threading.Thread(target=self._reload, name="reload", daemon=True)
                 reloading.start()
             elif reloading is None and time.monotonic() > self._look_at:
@@ -188,7 +204,7 @@ class Service:
             from edgesdk.cluster.member import Member
 
             assert isinstance(member, Member)
-            # A box that has joined shows what the machine shows that it detects for.
+            # A joined node displays the pool status of the node that it detects for.
             pool = member.detection_pool
             boxes, node.pool = pool.boxes, pool.view
         if node.config.serve is not None:
@@ -207,8 +223,9 @@ class Service:
         return f"{node.pipeline_manager.cameras} cameras, {len(node.model_manager.models)} models"
 
     def _look_again(self) -> None:
-        """Reads the configuration again where ``where`` finds other cameras than before, a
-        ladder was measured, or the history folder responds again."""
+        """Reloads the configuration if a ``where`` query selects different cameras, a ladder was
+        measured, or the history directory is responding again.
+        """
         from edgesdk.runtime.pipeline_manager import ReloadableHistory
 
         history = self.agent.node.inference.history
@@ -223,7 +240,9 @@ class Service:
         try:
             self.agent.reload()
         except EdgeError as error:
-            self._mistake = "the file has mistakes; the previous configuration stays in force"
+            self._mistake = (
+                "the configuration file has errors; the previous configuration stays in force"
+            )
             if not interrupts.asked.is_set():
                 log.error("the new configuration cannot be used; the previous one stays in force:")
                 for line in str(error).splitlines() if isinstance(error, ConfigError) else [error]:
@@ -232,15 +251,15 @@ class Service:
             log.exception("reloading the configuration failed; the previous one stays in force")
 
     def _follow(self, listen: str | None) -> None:
-        """Moves the node's page to the address that the current configuration names."""
+        """Moves the web UI to the address in the current configuration."""
         try:
             self._show(listen)
         except EdgeError as error:
-            log.error("the node's page stays at its previous address: %s", error)
+            log.error("the web UI stays at its previous address: %s", error)
             self._listen = listen
 
     def _show(self, listen: str | None) -> None:
-        """Serves the node's page on *listen*, and no more where it did. Raises UsageError."""
+        """Serves the web UI on *listen* and closes the previous server. Raises UsageError."""
         if listen == self._listen:
             return
         fresh = None
@@ -270,15 +289,16 @@ def member_of(agent: Agent, config: Config) -> ClusterMember | None:
     credentials = Credentials.load(config.cluster.bundle)
     if credentials.role != "node":
         raise BundleError(
-            f"{config.cluster.bundle}: the bundle of an operator, which belongs on no node: it "
-            "administers all of them; make a node's with: edgesdk cluster add NAME"
+            f"{config.cluster.bundle}: this is the bundle of an operator, which administers the "
+            "whole cluster and must not be used by a node; create a node bundle with: edgesdk "
+            "cluster add NAME"
         )
 
     def plain(value: Any) -> Any:
         return to_builtins(value, builtin_types=(bytes,))
 
     def kept() -> str | None:
-        # Of the start: another path takes effect only after a restart.
+        # Uses the start-up configuration, because a new path requires a restart.
         return None if config.history is None else config.history.path
 
     def query(caller: Any, body: Any) -> Any:
@@ -345,15 +365,15 @@ def _join_server(config: Config, authority: str, credentials: Credentials) -> Jo
     return JoinServer(
         Authority(authority),
         credentials,
-        host=lambda: address_for_others(listen),  # a machine that starts may get it later
-        port=port % 65535 + 1,  # one that is known can be let through a firewall
+        # Resolved late: a booting host may have no address yet.
+        host=lambda: address_for_others(listen),
+        port=port % 65535 + 1,  # A fixed port can be opened in a firewall.
         seeds=lambda: [f"{address_for_others(listen)}:{port}"],
     )
 
 
 def _service_class(config: Config) -> int:
-    """Returns 1 to 255, equal on nodes of equal speed: a hash of the accelerator's or the
-    processor's name."""
+    """Returns a hash of the accelerator or CPU name, 1 to 255. Nodes of equal speed share it."""
     from edgesdk.inference.host import cores, processor
 
     words = f"{processor()} {config.node.threads or cores()}"

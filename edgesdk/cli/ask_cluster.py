@@ -1,4 +1,4 @@
-"""Sends one request to every node of a cluster, and names each that did not answer it."""
+"""Sends a request to every node of a cluster and reports the nodes that did not respond."""
 
 from __future__ import annotations
 
@@ -14,21 +14,24 @@ from edgesdk.cli.cluster import operator_of, status_collector
 from edgesdk.errors import EdgeError
 
 Cluster = Annotated[
-    bool, typer.Option("--cluster", help="On all nodes of the cluster, as its administrator.")
+    bool,
+    typer.Option(
+        "--cluster", help="Run on all nodes of the cluster. Requires the administrator's bundle."
+    ),
 ]
 
 _AT_ONCE = 32
 _ROSTER_S = 5.0
-# A node answers a query within a minute, or refuses it.
+# A node answers or aborts a query within a minute.
 _ANSWER_S = 70.0
 
 
 class ClusterNodes:
-    """Finds the nodes of the cluster of the operator's *bundle*, beginning at *peers*.
+    """Finds the nodes of the cluster that the administrator's *bundle* belongs to, starting at
+    *peers*.
 
-    ``absent`` says why others cannot be reached, by name. A node that is off is known from the
-    registry beside the bundle, and from the nodes that have met it. Raises EdgeError where no node
-    is found.
+    ``absent`` maps each unreachable node to the reason. Offline nodes are known from the registry
+    next to the bundle and from the other nodes' rosters. Raises EdgeError if no node is found.
     """
 
     def __init__(self, bundle: Path | None, peers: list[str] | None) -> None:
@@ -44,14 +47,16 @@ class ClusterNodes:
         present, removed = self._registered(bundle)
         for number, name in (expected | present).items():
             if number not in removed and name not in self._addresses:
-                advice = f"if it is gone for good: edgesdk cluster remove {name}"
+                advice = f"if it is permanently gone: edgesdk cluster remove {name}"
                 self.absent[name] = f"it is switched off or cannot be reached ({advice})"
         self.absent |= {silent.node: silent.reason for silent in found.silent}
 
     def ask(
         self, verb: str, body: Any, seconds: float = _ANSWER_S
     ) -> tuple[dict[str, Any], dict[str, str]]:
-        """Asks all nodes at once; returns their answers, and why others gave none, by name."""
+        """Queries all nodes concurrently. Returns the responses and the failure reasons, by
+        node.
+        """
         from edgesdk.cluster.discovery import parse_address
         from edgesdk.cluster.transport import request
 

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk bench``: measures models on this machine's backends and devices."""
+"""``edgesdk bench``: benchmarks models on the local backends and devices."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ _FRAME = (1080, 1920, 3)
 
 
 class ModelTiming(msgspec.Struct, frozen=True, kw_only=True):
-    """Times ``infer`` of whole batches on one device. memory_mb: what loading and one run added."""
+    """Timing of ``infer`` for whole batches on one device.
+
+    memory_mb: the growth of resident memory from loading the model and running it once.
+    """
 
     model: str
     file: str
@@ -57,7 +60,7 @@ class ModelTiming(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CodecRow(msgspec.Struct, frozen=True, kw_only=True):
-    """Times a 1080p frame to a model's input, and its outputs to values."""
+    """Preprocessing time for a 1080p frame, and postprocessing time for the model's outputs."""
 
     model: str
     encode_p50_ms: float
@@ -65,7 +68,7 @@ class CodecRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BenchFailure(msgspec.Struct, frozen=True, kw_only=True):
-    """Names what could not be measured, and why."""
+    """A model and device that could not be measured, with the reason."""
 
     model: str
     backend: str
@@ -75,7 +78,7 @@ class BenchFailure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BenchDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``bench --json`` prints; by *load_average* the machine was busy or not."""
+    """The output of ``bench --json``. *load_average* shows whether the machine was busy."""
 
     schema: Literal[1] = 1
     command: Literal["bench"] = "bench"
@@ -93,34 +96,48 @@ def bench(
         list[str] | None,
         typer.Argument(
             metavar="[MODEL...]",
-            help="Models by reference, or files (.onnx .tflite .xml .pb); default: all that are "
-            "on this machine.",
+            help="Model names or files (.onnx, .tflite, .xml, .pb). Default: all installed models.",
         ),
     ] = None,
     backend: Annotated[
-        list[str] | None, typer.Option("--backend", metavar="NAME", help="Only this backend.")
+        list[str] | None,
+        typer.Option("--backend", metavar="NAME", help="Use only this backend. Repeatable."),
     ] = None,
     device: Annotated[
-        list[str] | None, typer.Option("--device", metavar="NAME", help="Only this device.")
+        list[str] | None,
+        typer.Option("--device", metavar="NAME", help="Use only this device. Repeatable."),
     ] = None,
     batches: Annotated[
         str, typer.Option("--batches", metavar="N,N...", help="Batch sizes to measure.")
     ] = "1,2,4",
     threads: Annotated[
-        int, typer.Option("--threads", min=0, help="Threads of a session; 0: all cores.")
+        int,
+        typer.Option("--threads", min=0, metavar="N", help="Inference threads; 0 uses all cores."),
     ] = 0,
     precision: Annotated[
-        str, typer.Option("--precision", help="exact (float32 stays so) or fast.")
+        str,
+        typer.Option(
+            "--precision",
+            metavar="exact|fast",
+            help="exact keeps float32; fast allows reduced precision.",
+        ),
     ] = "exact",
     seconds: Annotated[
-        float, duration_option("--seconds", least=0.01, most=600, help="Time for each measurement.")
+        float,
+        duration_option(
+            "--seconds", least=0.01, most=600, help="Duration of each measurement, in seconds."
+        ),
     ] = 2.0,
     as_json: Json = False,
 ) -> None:
-    """Measure models on every backend and device of this machine.
+    """Benchmark models on every backend and device of this machine.
 
-    Times are of whole batches; a batch size that a device computes wrongly is left out. Measure
-    on a machine that does nothing else.
+    Times are per batch. A batch size that a device computes incorrectly is omitted. Run this on an
+    idle machine.
+
+    \b
+    Example:
+      edgesdk bench yolox-nano --batches 1,4
     """
     from edgesdk.cli.display import console
 
@@ -130,8 +147,7 @@ def bench(
         sizes = (0,)
     if sizes[0] < 1 or sizes[-1] > 256:
         raise UsageError(
-            f"--batches {batches!r}: expected numbers from 1 to 256, with commas between, such as "
-            "1,2,4"
+            f"--batches {batches!r}: expected comma-separated numbers from 1 to 256, such as 1,2,4"
         )
     if precision not in ("exact", "fast"):
         raise UsageError(f"--precision {precision!r}: expected exact or fast")
@@ -141,7 +157,8 @@ def bench(
     if chosen and not places:
         asked = ", ".join([*(backend or []), *(device or [])]) or "backends"
         raise BackendUnavailable(
-            f"{asked}: not available on this machine; edgesdk doctor says why", reason="package"
+            f"{asked}: not available on this machine; run edgesdk doctor for the reason",
+            reason="package",
         )
     load = os.getloadavg()[0]
     rows: list[ModelTiming] = []
@@ -192,20 +209,20 @@ def _show(document: BenchDocument) -> None:
 
     lines = [
         f"edgesdk {document.edgesdk} on {document.processor}, {document.cores} cores, load average "
-        f"{document.load_average} before"
+        f"{document.load_average} at start"
     ]
     table = Table(box=None, padding=(0, 2, 0, 0))
-    for name in ("model", "on", "threads", "batch", "p50 ms", "p99 ms", "a second", "load ms"):
-        table.add_column(name, justify="left" if name in ("model", "on") else "right")
+    for name in ("model", "device", "threads", "batch", "p50 ms", "p99 ms", "items/s", "load ms"):
+        table.add_column(name, justify="left" if name in ("model", "device") else "right")
     for row in document.models:
         where = f"{row.backend}:{row.executed_on} {row.precision}"
         times = f"{row.p50_ms:.2f}", f"{row.p99_ms:.2f}", f"{row.items_per_second:.1f}"
         counts = str(row.threads), str(row.batch)
         table.add_row(row.model, where, *counts, *times, f"{row.load_ms:.0f}")
     if not document.models:
-        lines.append("No model was measured; get one with: edgesdk models pull person-ssdlite")
+        lines.append("No model was measured. Download one with: edgesdk models pull person-ssdlite")
     rest = [
-        f"{codec.model}: 1080p frame to input {codec.encode_p50_ms:.2f} ms, outputs to values "
+        f"{codec.model}: preprocessing (1080p) {codec.encode_p50_ms:.2f} ms, postprocessing "
         f"{codec.decode_p50_ms:.2f} ms"
         for codec in document.codecs
     ]
@@ -219,7 +236,7 @@ def _show(document: BenchDocument) -> None:
 
 @dataclass(frozen=True)
 class BenchModel:
-    """Names a model file to measure, and its card, if it has one."""
+    """A model file to benchmark, with its card if it has one."""
 
     name: str
     file: ModelFile
@@ -228,7 +245,7 @@ class BenchModel:
 
 
 def _find_models(references: Sequence[str]) -> list[BenchModel]:
-    """Finds files by path and cards by reference; without *references* every model that is here."""
+    """Resolves file paths and model references. With none, returns every installed model."""
     registry = ModelRegistry()
     cards = [] if references else [e.card for e in registry.list() if e.present and e.card]
     found = []
@@ -243,7 +260,7 @@ def _find_models(references: Sequence[str]) -> list[BenchModel]:
     for card in cards:
         present = [v for v in card.variants if card.is_present(v)]
         if not present:
-            card.check_file(card.variants[0])  # raises, and says how to get it
+            card.check_file(card.variants[0])  # Raises, with download instructions.
         found += [BenchModel(card.name, card.model_file(v), card, v) for v in present]
     return found
 
@@ -318,8 +335,9 @@ def _measure(
 
 
 def _timed(call: Callable[[], object], seconds: float) -> list[int]:
-    """Returns the nanoseconds of each call during *seconds*, of five at least; the first two calls
-    do not count."""
+    """Returns the duration of each call in nanoseconds, for *seconds* and at least five calls. Two
+    warm-up calls are discarded.
+    """
     took: list[int] = []
     until = time.monotonic() + seconds
     while len(took) < 7 or time.monotonic() < until:

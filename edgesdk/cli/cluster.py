@@ -1,4 +1,4 @@
-"""Implements ``edgesdk cluster``: makes a cluster, adds and removes members, and shows them."""
+"""``edgesdk cluster``: creates a cluster, adds and removes nodes, and shows their status."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(
-    help="Make a cluster, add and remove nodes, watch them.",
+    help="Create a cluster, add and remove nodes, and show their status.\n\n\b\nExample:\n  "
+    "edgesdk cluster init site\n  edgesdk cluster add gate --dir site",
     no_args_is_help=True,
     add_completion=False,
     rich_markup_mode=None,
@@ -38,31 +39,45 @@ Name = Annotated[
 ]
 Folder = Annotated[
     Path | None,
-    typer.Option("--dir", help="The operator's folder; default: $EDGESDK_CLUSTER, or here."),
+    typer.Option(
+        "--dir",
+        metavar="DIR",
+        help="Directory created by cluster init. Default: $EDGESDK_CLUSTER or the current "
+        "directory.",
+    ),
 ]
 Days = Annotated[
     int,
     duration_option(
-        unit="d", whole=True, help="Days until the certificate expires, or such as 2y."
+        unit="d",
+        whole=True,
+        help="Validity of the certificate, in days or as a duration such as 2y.",
     ),
 ]
 Out = Annotated[
-    Path | None, typer.Option(help="File to write; default: NAME.bundle in the operator's folder.")
+    Path | None,
+    typer.Option(
+        metavar="FILE", help="Bundle file to write. Default: NAME.bundle in the cluster directory."
+    ),
 ]
 Nodes = Annotated[
     list[str] | None,
     typer.Option(
-        "--node", metavar="HOST:PORT", help="Send the revocation to this node too; may be repeated."
+        "--node",
+        metavar="HOST:PORT",
+        help="Also send the revocation list to this node. Repeatable.",
     ),
 ]
-Offline = Annotated[bool, typer.Option("--offline", help="Send the revocation to no node now.")]
+Offline = Annotated[
+    bool, typer.Option("--offline", help="Do not send the revocation list to any node now.")
+]
 
 _LOOK_S, _ASK_S = 1.5, 2.0
 _PUSH_AT_ONCE = 16
 
 
 class PushRow(msgspec.Struct, frozen=True, kw_only=True):
-    """Says whether a node has the new revocation list: *error* is empty if it does."""
+    """The result of sending the revocation list to a node. *error* is empty on success."""
 
     address: str
     node: str
@@ -70,7 +85,7 @@ class PushRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InitDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a cluster that was made. *operator_bundle* is for status, remove and doctor."""
+    """A newly created cluster. *operator_bundle* is used by status, remove and doctor."""
 
     schema: Literal[1] = 1
     command: Literal["cluster init"] = "cluster init"
@@ -81,7 +96,7 @@ class InitDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IssuedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a bundle that was made. *revoked*: the member's older certificates are revoked."""
+    """A newly issued bundle. *revoked* is true if the node's older certificates were revoked."""
 
     schema: Literal[1] = 1
     command: Literal["cluster add", "cluster rotate"]
@@ -95,7 +110,7 @@ class IssuedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RemovedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a removal: *revocations* is the revocation list's number, *told* who got it."""
+    """A removed node. *revocations* is the revocation list's number, *told* its recipients."""
 
     schema: Literal[1] = 1
     command: Literal["cluster remove"] = "cluster remove"
@@ -109,14 +124,24 @@ class RemovedDocument(msgspec.Struct, frozen=True, kw_only=True):
 @app.command()
 def init(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIRECTORY", help="A new folder; it will hold the CA's key.")
+        Path,
+        typer.Argument(
+            metavar="DIRECTORY", help="New directory for the certificate authority (CA)."
+        ),
     ],
-    name: Annotated[str, typer.Option(help="The cluster's name; default: the folder's.")] = "",
+    name: Annotated[
+        str,
+        typer.Option("--name", metavar="NAME", help="Cluster name. Default: the directory's name."),
+    ] = "",
     as_json: Json = False,
 ) -> None:
-    """Make a cluster: its CA, and the operator's own bundle.
+    """Create a cluster's CA and the administrator's bundle.
 
-    The CA's key stays in DIRECTORY.
+    Nodes authenticate each other with mutual TLS. The CA's private key stays in DIRECTORY.
+
+    \b
+    Example:
+      edgesdk cluster init site
     """
     from edgesdk.cluster.pki_authority import Authority
 
@@ -132,7 +157,7 @@ def init(
         document,
         as_json,
         f"cluster {registry.name} in {made.folder}, fingerprint {registry.fingerprint}",
-        f"keep {made.folder}/ca.key secret: whoever has it can add members",
+        f"keep {made.folder}/ca.key secret: anyone who has it can add nodes",
         f"next: edgesdk cluster add NAME --dir {made.folder}",
     )
 
@@ -141,14 +166,22 @@ def init(
 def add(
     name: Name,
     operator: Annotated[
-        bool, typer.Option("--operator", help="For a person who administers, not for a node.")
+        bool,
+        typer.Option("--operator", help="Issue a bundle for an administrator instead of a node."),
     ] = False,
     days: Days = 365,
     out: Out = None,
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Add a member: writes its bundle, one file to copy to the node."""
+    """Add a node and write its bundle.
+
+    The bundle is one file with the node's key and certificate. Copy it to the node.
+
+    \b
+    Example:
+      edgesdk cluster add gate --dir site
+    """
     role: Role = "operator" if operator else "node"
     issued = _open(directory).add(name, role=role, days=days, out=out)
     answer(_issued("cluster add", issued), as_json, *_words(issued))
@@ -160,16 +193,24 @@ def rotate(
     days: Days = 365,
     out: Out = None,
     revoke: Annotated[
-        bool, typer.Option("--revoke", help="Revoke the old certificate now: its key was stolen.")
+        bool,
+        typer.Option(
+            "--revoke", help="Revoke the old certificate now, for example after a key compromise."
+        ),
     ] = False,
     node: Nodes = None,
     offline: Offline = False,
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Renew the key and certificate of NAME, in a new file.
+    """Issue a new key and certificate for a node.
 
-    The old ones work until they expire.
+    The new bundle is written to a new file. Without --revoke, the old certificate remains valid
+    until it expires.
+
+    \b
+    Example:
+      edgesdk cluster rotate gate --dir site
     """
     authority = _open(directory)
     addresses = _addresses(node)
@@ -187,7 +228,14 @@ def remove(
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Remove NAME from the cluster. Nodes that answer are told at once, and tell the others."""
+    """Remove a node and revoke its certificate.
+
+    Reachable nodes receive the revocation list at once and forward it to the others.
+
+    \b
+    Example:
+      edgesdk cluster remove gate --dir site
+    """
     authority = _open(directory)
     addresses = _addresses(node)
     entry = authority.remove(name)
@@ -216,9 +264,9 @@ def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
 def _push(
     authority: Authority, addresses: list[tuple[str, int]], *, offline: bool
 ) -> list[PushRow]:
-    """Sends the newest revocation list to *addresses* and to the nodes found on this network.
+    """Sends the latest revocation list to *addresses* and to the nodes discovered on the LAN.
 
-    One node is enough: nodes tell each other.
+    Reaching one node is enough, because nodes forward the list.
     """
     from edgesdk.cluster.discovery import browse
     from edgesdk.cluster.pki import Credentials
@@ -230,7 +278,7 @@ def _push(
     every = list(dict.fromkeys([*addresses, *found]))
     with ThreadPoolExecutor(_PUSH_AT_ONCE) as pool:
         told = list(pool.map(lambda a: _push_one(operator, a, authority.revoked_der), every))
-    # The operator trusts the removed node no more either, now that it could be told.
+    # Only now, so that the removed node itself could still be notified.
     operator.revocations.offer(authority.revoked_der)
     return told
 
@@ -273,12 +321,16 @@ def _words(issued: IssuedBundle) -> list[str]:
 
 def _pushed(told: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
     for row in told:
-        yield f"  not told: {row.error}" if row.error else f"  told {row.node} at {row.address}"
-    if all(row.error for row in told):
-        why = "no node was told (--offline)" if offline else "no node answered"
         yield (
-            f"  {why}: until one is told, all still trust the old certificate; run the command "
-            "again with --node HOST:PORT"
+            f"  not notified: {row.error}"
+            if row.error
+            else f"  notified {row.node} at {row.address}"
+        )
+    if all(row.error for row in told):
+        why = "no node was notified (--offline)" if offline else "no node answered"
+        yield (
+            f"  {why}: all nodes trust the old certificate until one is notified; run the "
+            "command again with --node HOST:PORT"
         )
 
 
@@ -288,7 +340,12 @@ def status(
     peer: Peers = None,
     as_json: Json = False,
 ) -> None:
-    """Show the members: load, models, connections, expiry."""
+    """Show nodes, load, models, connections and certificate expiry.
+
+    \b
+    Example:
+      edgesdk cluster status --bundle site/operator.bundle
+    """
     found = status_collector(bundle, peer).collect()
     if as_json:
         print_line(found)
@@ -297,7 +354,7 @@ def status(
 
     from edgesdk.cli.member_table import links_table, members_table
 
-    # In a file or a pipe nothing is cut off.
+    # Do not truncate columns in a file or pipe.
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 200)
     console.print(cluster_headline(found))
     console.print(members_table(found.members, found.silent))
@@ -310,21 +367,23 @@ def status(
 
 
 def operator_of(bundle: Path | None) -> Credentials:
-    """Returns who ``--bundle`` names: without it, the operator in $EDGESDK_CLUSTER or here."""
+    """Loads the credentials that ``--bundle`` names. The default is ``operator.bundle`` in
+    $EDGESDK_CLUSTER or the current directory.
+    """
     from edgesdk.cluster.pki import Credentials
     from edgesdk.cluster.pki_authority import default_folder
 
     file = bundle or default_folder() / "operator.bundle"
     if bundle is None and not file.exists():
         raise UsageError(
-            f"{file}: no such file; run this in the operator's folder, which edgesdk cluster init "
-            "made, or name that: EDGESDK_CLUSTER=DIR"
+            f"{file}: no such file; run this in the directory that edgesdk cluster init created, "
+            "or set EDGESDK_CLUSTER=DIR"
         )
     return Credentials.load(file)
 
 
 def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusCollector:
-    """Makes a collector that asks as the operator of *bundle*."""
+    """Creates a status collector that authenticates with *bundle*."""
     from edgesdk.cluster.status import StatusCollector
     from edgesdk.cluster.transport import request
 
@@ -337,8 +396,9 @@ def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusColl
 
 
 def first_members(credentials: Credentials, peers: list[str] | None) -> list[tuple[str, int]]:
-    """Returns the addresses of *peers*; without any those of members on this network, and of this
-    machine's own agent."""
+    """Returns the addresses of *peers*, or by default those of discovered nodes and the local
+    agent.
+    """
     from edgesdk.cluster.discovery import browse, parse_address
 
     if peers:
@@ -350,17 +410,22 @@ def first_members(credentials: Credentials, peers: list[str] | None) -> list[tup
 def cluster_headline(found: ClusterStatus) -> str:
     silent = f", {len(found.silent)} not answering" if found.silent else ""
     goodput = "" if found.goodput is None else f", goodput {found.goodput:.1%}"
-    return f"cluster {found.cluster[:16]}: {len(found.members)} members{silent}{goodput}"
+    return f"cluster {found.cluster[:16]}: {len(found.members)} nodes{silent}{goodput}"
 
 
 @app.command()
 def top(
     bundle: Bundle = None,
     peer: Peers = None,
-    duration: Annotated[float | None, duration_option(help="End after this time.")] = None,
+    duration: Annotated[float | None, duration_option(help="Exit after this time.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Deprecated: use edgesdk top --bundle FILE."""
+    """Deprecated: use edgesdk top --bundle FILE.
+
+    \b
+    Example:
+      edgesdk top --bundle site/operator.bundle
+    """
     from edgesdk.cli import top as replacement
     from edgesdk.cluster.pki_authority import default_folder
 

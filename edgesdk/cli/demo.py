@@ -1,4 +1,4 @@
-"""Implements ``edgesdk demo``: runs four nodes with a camera each that share their detectors."""
+"""``edgesdk demo``: runs four nodes, each with one camera, that load-balance their inference."""
 
 from __future__ import annotations
 
@@ -42,16 +42,19 @@ _REFRESH_S = 0.25
 _READY_S = 240.0  # the first run compiles the detector, on four nodes at once
 _SCENES_S = 6.0
 _BUSY_MS = 100.0
-_TILE = (360, 640)  # height and width of a camera's part of the picture
+_TILE = (360, 640)  # height and width of one camera's tile in the summary image
 _HALVES = (
-    "with the cluster: a busy node sends frames to those that have time",
-    "without it: each node on its own",
+    "with the cluster: an overloaded node offloads frames to its peers",
+    "without the cluster: each node processes only its own frames",
 )
 
 
 def demo(
     out: Annotated[
-        Path, typer.Option("--out", metavar="DIR", help="Where the results and the picture go.")
+        Path,
+        typer.Option(
+            "--out", metavar="DIR", help="Directory for the results and the summary image."
+        ),
     ] = Path(),
     duration: Annotated[
         float,
@@ -59,20 +62,27 @@ def demo(
             "--duration",
             least=1,
             most=3600,
-            help="How long to watch: half of it with the cluster, half without.",
+            help="Total duration in seconds: half with the cluster, half without.",
         ),
     ] = 40.0,
     real: Annotated[
         bool,
         typer.Option(
-            "--real", help="Run the detector at its own speed, on no emulated accelerators."
+            "--real", help="Run the detector at its real speed, without emulated accelerators."
         ),
     ] = False,
     web: WebAddress = None,
     as_json: Json = False,
 ) -> None:
-    """Run four nodes with a camera each, which share their detectors. One camera gets a spike; then
-    the same is shown without the cluster."""
+    """Run a four-node demo cluster on this machine.
+
+    Each node has one camera, and one camera has a load spike. The demo runs first with load
+    balancing and then without it, and compares how many frames meet their deadline.
+
+    \b
+    Example:
+      edgesdk demo --duration 40s
+    """
     from edgesdk.cli.run import check_written, run_settings
     from edgesdk.runtime.node_spec import cache_directory
 
@@ -101,8 +111,9 @@ def demo(
 
 
 def _fresh_results(directory: Path) -> Path:
-    """Makes ``results.jsonl`` in *directory*, or ``results-2.jsonl`` and so on: whose lines are in
-    the file that is there, nobody can tell."""
+    """Creates ``results.jsonl`` in *directory*, or ``results-2.jsonl`` and so on, so that an
+    existing file of unknown origin is never modified.
+    """
     path = directory / "results.jsonl"
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -117,11 +128,11 @@ def _fresh_results(directory: Path) -> Path:
 
 
 def _start(cluster: DemoCluster, seconds: float, tell: Tell) -> None:
-    """Makes what the nodes need, starts them, and returns once each has found the others.
+    """Prepares and starts the nodes, and returns once they have discovered each other.
 
-    Fetches the detector and the videos where the cache lacks them, compiles the detector, which
-    each node would else do for itself at the same time, and cuts the scenes. Raises EdgeError where
-    a node ends, or if it takes too long; Cancelled at a signal.
+    Downloads the detector and videos if they are not cached, compiles the detector once for all
+    nodes, and cuts the scenes. Raises EdgeError if a node exits or start-up times out, and
+    Cancelled on a signal.
     """
     from concurrent.futures import ThreadPoolExecutor
 
@@ -143,7 +154,7 @@ def _start(cluster: DemoCluster, seconds: float, tell: Tell) -> None:
     cluster.model = card.name
     videos = [registry.asset(scene.asset, progress) for scene in SCENES]
     sessions = open_sessions(registry, NodeConfig(threads=THREADS))
-    tell("compiling the detector (once) and cutting the videos", None)
+    tell("compiling the detector (first run only) and preparing the videos", None)
     with ThreadPoolExecutor(2) as pool:
         works = [pool.submit(partial(sessions.load, card, cancel=interrupts.asked))]
         for agent, video in zip(cluster.agents, videos, strict=True):
@@ -159,7 +170,7 @@ def _start(cluster: DemoCluster, seconds: float, tell: Tell) -> None:
 
 
 def _await_members(cluster: DemoCluster, tell: Tell) -> None:
-    """Returns once every agent runs, sees its camera, and knows all others."""
+    """Returns once every agent is receiving frames and is connected to all others."""
     wanted = len(cluster.agents)
     end = time.monotonic() + _READY_S
     while True:
@@ -177,11 +188,11 @@ def _await_members(cluster: DemoCluster, tell: Tell) -> None:
         for agent in cluster.watch():
             raise EdgeError(f"node {agent.scene.name} {agent.deaths[-1]}: {_last_words(agent)}")
         if time.monotonic() > end:
-            seen = ", ".join(f"{member.node} knows {len(member.links)}" for member in members)
+            seen = ", ".join(f"{member.node} has {len(member.links)} peers" for member in members)
             raise EdgeError(
                 f"the nodes did not find each other within {_READY_S:.0f} s "
-                f"({seen or 'none ran'}); they look for each other by multicast on loopback: "
-                "run edgesdk doctor to check it"
+                f"({seen or 'none ran'}); discovery uses multicast on loopback: run edgesdk "
+                "doctor to check it"
             )
 
 
@@ -213,7 +224,9 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
                 collector.poll()
                 for agent in cluster.watch():
                     if not quiet:
-                        told = f"{agent.scene.name} was {agent.deaths[-1]}; the others go on"
+                        told = (
+                            f"{agent.scene.name} was {agent.deaths[-1]}; the other nodes continue"
+                        )
                         console.print(told, style="bold red")
                 if live is not None:
                     screen = _screen(cluster, collector.half(half), half, half_s - left, half_s)
@@ -223,7 +236,7 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
 
 
 def _begin_scenes(cluster: DemoCluster) -> None:
-    """Returns once every camera shows its scene: to open a video takes a process of its own."""
+    """Returns once every camera plays its scene. Opening a video starts a new capture process."""
 
     def incarnations() -> Counter[str]:
         streams = [stream for member in cluster.newest.values() for stream in member.streams]
@@ -251,7 +264,7 @@ def _screen(
             if not cluster.real:
                 notes[name] += f", {agent.scene.service_ms} ms a frame"
         else:
-            reason = "starts again" if agent.process is not None else "killed"
+            reason = "restarting" if agent.process is not None else "killed"
             silent.append(SilentMember(node=name, number=0, address="", reason=reason))
     left = f"   {max(0.0, half_s - at):.0f} s left"
     lines = [
@@ -260,7 +273,9 @@ def _screen(
     ]
     victim = next((agent for agent in cluster.agents[2:] if agent.process is not None), None)
     if half == 0 and victim is not None and victim.process is not None:
-        try_it = f"kill -9 {victim.process.pid} in another terminal ends {victim.scene.name}"
+        try_it = (
+            f"run kill -9 {victim.process.pid} in another terminal to crash {victim.scene.name}"
+        )
         lines.append(Text(f"  try it: {try_it}", style="dim"))
     return Group(*lines)
 
@@ -271,7 +286,7 @@ def _goodput_text(half: DemoHalf) -> Text:
 
 
 def _draw_crowds(collector: Collector, cluster: DemoCluster, path: Path) -> Path | None:
-    """Draws each camera's frame with the most people, and which node found them."""
+    """Draws each camera's frame with the most people, captioned with the node that processed it."""
     if not collector.crowds:
         return None
     import cv2
@@ -317,7 +332,7 @@ def _draw_crowds(collector: Collector, cluster: DemoCluster, path: Path) -> Path
 def _summarise(
     cluster: DemoCluster, collector: Collector, results: Path, picture: Path | None
 ) -> DemoSummary:
-    """Adds up what the agents printed at their end."""
+    """Sums the summaries that the agents printed on exit."""
     applications: dict[str, dict[str, CameraFrames]] = {}
     inferences: Counter[str] = Counter()
     whole = DemoSummary(seconds=0, applications={}, cameras={}, inferences={}, operators={})
@@ -375,7 +390,7 @@ def _adds_up(counted: CameraFrames) -> bool:
 
 
 def demo_lines(summary: DemoSummary) -> list[str]:
-    """Describes the demo's outcome for people, one string a line."""
+    """Formats the demo's results as lines of text."""
 
     def row(name: str, *shares: float | None) -> str:
         return f"{name:<16}" + "".join(f"{'-' if s is None else f'{s:.1%}':>18}" for s in shares)
@@ -386,8 +401,8 @@ def demo_lines(summary: DemoSummary) -> list[str]:
     known = "every one is accounted for" if summary.accounted else "SOME ARE MISSING"
     lines += [
         row("all", together.goodput, alone.goodput),
-        f"{together.passed + alone.passed} frames showed motion, and {known}; with the cluster "
-        f"{together.elsewhere} of {together.passed} were analysed on another camera's node",
+        f"{together.passed + alone.passed} frames showed motion, and {known}; with the cluster, "
+        f"{together.elsewhere} of {together.passed} were offloaded to a peer",
     ]
     for name, node in summary.nodes.items():
         lines += [f"{name} was {death}, and started again" for death in node.deaths]
@@ -395,10 +410,10 @@ def demo_lines(summary: DemoSummary) -> list[str]:
         lines.append("emulated accelerators: real results, padded to a stated service time")
     if summary.overshoot_ms is not None and summary.overshoot_ms > _BUSY_MS:
         lines.append(
-            f"this machine was busy: one batch in a hundred was over {summary.overshoot_ms:.0f} ms "
-            "late, which lowers both shares; try again when it is idle"
+            f"this machine was busy: 1% of the batches were more than {summary.overshoot_ms:.0f} "
+            "ms late, which lowers both figures; try again when it is idle"
         )
     lines.append(f"results: {summary.results}")
     if summary.picture:
-        lines.append(f"the cameras, {summary.people} people in view: {summary.picture}")
+        lines.append(f"summary image with {summary.people} people: {summary.picture}")
     return lines

@@ -1,4 +1,4 @@
-"""Runs the demo's cluster: an agent process for each scene, and its results in one file."""
+"""The demo's cluster: one agent process per scene, with the results merged into one file."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from edgesdk.listen import free_port
 from edgesdk.records import DemoHalf, ResultRecord
 
 THREADS = 1
-"""Threads of a node's inferences: the four share this machine."""
+"""Inference threads per node. The four nodes share this machine."""
 
 _STOP_S = 4.0
 _ASK_S = 2.0
-_AGAIN_S = 3.0  # from the death of a node to its restart: long enough to be seen
+_AGAIN_S = 3.0  # delay before a crashed node restarts, long enough to be visible
 
 
 @dataclass(eq=False)
 class DemoAgent:
-    """Describes one node of the demo: its scene, its folder, its port, and its process.
+    """One node of the demo.
 
-    The folder has ``node.toml``, the videos ``scene.mp4`` and ``still.mp4`` (which the camera shows
-    while the nodes start), ``results.jsonl``, ``summary.json`` and ``agent.log``.
+    Its folder contains ``node.toml``, ``scene.mp4``, ``still.mp4`` (played while the nodes start),
+    ``results.jsonl``, ``summary.json`` and ``agent.log``.
     """
 
     scene: Scene
@@ -48,11 +48,12 @@ class DemoAgent:
 
 
 class DemoCluster:
-    """Runs an agent for each scene, with its files below *folder*; all listen on loopback only.
+    """Runs one agent per scene, with its files under *folder*. All listen on loopback only.
 
-    real: the detector runs as fast as it runs; else its results are padded to the service time
-    that the scene states. web: where the first node serves its page. newest: what each node told
-    last; reachable: the names of those that answered the last time.
+    real: run the detector at its real speed instead of padding it to the scene's service time.
+    web: the address of the first node's web UI.
+    newest: each node's latest status.
+    reachable: the nodes that responded to the latest poll.
     """
 
     def __init__(self, folder: Path, *, real: bool, cache: Path, web: str | None = None) -> None:
@@ -84,7 +85,7 @@ class DemoCluster:
         return request(self._operator, address, verb, body, timeout=_ASK_S)
 
     def poll(self) -> None:
-        """Asks all nodes how they are, into :attr:`newest` and :attr:`reachable`."""
+        """Updates :attr:`newest` and :attr:`reachable` from all nodes."""
         self.reachable = set()
         with suppress(EdgeError):  # nobody answers
             members = {member.node: member for member in self._status.collect().members}
@@ -92,12 +93,12 @@ class DemoCluster:
             self.reachable = set(members)
 
     def start(self) -> None:
-        """Starts every agent, in front of a scene that stands still; the videos must be there."""
+        """Starts every agent on a still video. The videos must exist."""
         for agent in self.agents:
             self._start(agent)
 
     def watch(self) -> list[DemoAgent]:
-        """Notices who has died and starts it again a little later; returns those that just died."""
+        """Restarts crashed agents after a delay. Returns those that exited since the last call."""
         died = []
         for agent in self.agents:
             if agent.process is None:
@@ -111,12 +112,12 @@ class DemoCluster:
         return died
 
     def play(self) -> None:
-        """Starts all scenes, each from its beginning, over and over."""
+        """Plays all scenes from the beginning, in a loop."""
         self._video = "scene"
         self._reload()
 
     def separate(self) -> None:
-        """Stops offloading: each node keeps its frames; cameras and models go on."""
+        """Disables offloading without restarting cameras or models."""
         self._frames = "node"
         self._reload()
 
@@ -132,11 +133,11 @@ class DemoCluster:
             list(pool.map(reload, self.agents))
 
     def stop(self) -> None:
-        """Asks all to end, and sees to it that they do."""
+        """Terminates all agents, and kills those that do not exit in time."""
         running = [agent.process for agent in self.agents if agent.process is not None]
         for process in running:
             process.terminate()
-            process.send_signal(signal.SIGCONT)  # one that was stopped would not hear of it
+            process.send_signal(signal.SIGCONT)  # a stopped process would not handle SIGTERM
         end = time.monotonic() + _STOP_S
         while time.monotonic() < end and any(process.poll() is None for process in running):
             time.sleep(0.05)
@@ -147,7 +148,7 @@ class DemoCluster:
     def _start(self, agent: DemoAgent) -> None:
         self._write_config(agent)
         command = [sys.executable, "-m", "edgesdk.cli.entry", "agent", "--json"]
-        # In full, so that ps tells whose it is.
+        # An absolute path identifies the process in ps.
         command += ["--config", str(agent.folder / "node.toml"), "--out", "results.jsonl"]
         with (
             (agent.folder / "agent.log").open("ab") as log,
@@ -159,7 +160,7 @@ class DemoCluster:
                 stdout=out,
                 stderr=log,
                 cwd=agent.folder,
-                start_new_session=True,  # Ctrl-C is for the demo, which then asks its agents
+                start_new_session=True,  # Ctrl-C must reach only the demo, which stops its agents
                 env={**os.environ, "NO_COLOR": "1", MODEL_VARIABLE: self.model},
             )
 
@@ -191,11 +192,13 @@ class DemoCluster:
 
 
 class Collector:
-    """Appends what *agents* write to their own files to *target*, whole lines at a time.
+    """Appends the result files of *agents* to *target*, in whole lines.
 
-    A frame counts for the half that had begun when it was captured; what came before the first half
-    is in no half. crowds: by camera, the record with the most people. twice: how many results there
-    were of a frame which had one.
+    A frame counts for the half of the demo in which it was captured. Frames from before the first
+    half are not counted.
+
+    crowds: the record with the most people, by camera.
+    twice: the number of duplicate results.
     """
 
     def __init__(self, agents: Sequence[DemoAgent], target: Path) -> None:
@@ -214,7 +217,7 @@ class Collector:
         self._begun.append(utc_ns)
 
     def poll(self) -> None:
-        """Takes what is new. Raises SinkError where it cannot be written."""
+        """Copies and counts new results. Raises SinkError if they cannot be written."""
         for path, offset in self._offsets.items():
             if not path.exists():
                 continue
@@ -271,13 +274,13 @@ class Collector:
 
 
 def node_of(record: ResultRecord) -> str:
-    """Returns the node that computed a result; nodes and their cameras have one name."""
+    """Returns the node that computed a result. Each node has the name of its camera."""
     made = record.provenance
     return made[0].executed_on.partition("/")[0] if made else record.camera
 
 
 def _people(record: ResultRecord) -> float:
-    """Returns how many people a record shows, by their scores."""
+    """Returns the number of people in a record, weighted by score."""
     items = (record.outputs or {})["tracks"]["items"]
     return float(sum(item["score"] for item in items))
 

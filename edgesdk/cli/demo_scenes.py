@@ -1,7 +1,7 @@
-"""Defines the demo's four cameras: real videos, cut so that each is busy at a planned time.
+"""The demo's four cameras: real videos, cut so that each has motion at a planned time.
 
-A scene plays a piece of video over and over, and stands still in between: the gate holds what
-stands still. So the frames are real ones, and when they come is known.
+A scene alternates between a looped clip and a still frame, which the motion gate skips. The frames
+are real, but the load is predictable.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ MODEL_VARIABLE = "EDGESDK_DEMO_MODEL"
 """Passes the detector that the demo has obtained to its nodes."""
 
 
-# Few frames, on slow accelerators: what they are emulated with has to leave a machine of two cores
-# idle for most of the time, else it is that machine which is measured.
+# A low frame rate and slow emulated accelerators leave a two-core machine mostly idle. Otherwise
+# the demo would measure the host's CPU.
 @edge.app(deadline="2s")
 def people(camera: edge.Camera) -> dict[str, object]:
     """Counts the people in view, and those seen so far."""
@@ -36,18 +36,18 @@ def people(camera: edge.Camera) -> dict[str, object]:
 
 FPS = 10
 SPIKE = (0.35, 0.75)
-"""When the street's spike begins and ends, as parts of the scene."""
+"""Start and end of the street's load spike, as fractions of the scene."""
 
-_GLIMPSE = 0.3  # seconds that a quiet camera moves for, again and again
+_GLIMPSE = 0.3  # seconds of each burst of motion on a quiet camera
 
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """Describes a node of the demo and its camera; both have its name.
+    """A demo node and its camera, which share the name.
 
-    *shot* is the part of the video that it shows, in seconds; *service_ms* what its accelerator
-    takes for a frame where it is emulated; *every* how often (in seconds) something moves outside
-    of the spike; 0 is always.
+    shot: the start and end of the clip in the video, in seconds.
+    service_ms: the emulated accelerator's time per frame.
+    every: the seconds between bursts of motion outside the spike; 0 means constant motion.
     """
 
     name: str
@@ -78,10 +78,10 @@ SCENES = (
 
 
 def film(scene: Scene, source: Path, target: Path, seconds: float, *, still: bool = False) -> int:
-    """Writes *seconds* of *scene* to *target* as H.264; returns the number of frames.
+    """Writes *seconds* of *scene* to *target* as H.264 and returns the number of frames.
 
-    still: only its first picture, over and over. Raises CaptureError where *source* cannot be
-    read or *target* not be written.
+    still: repeat the first frame. Raises CaptureError if *source* cannot be read or *target* cannot
+    be written.
     """
     import av
 
@@ -94,19 +94,20 @@ def film(scene: Scene, source: Path, target: Path, seconds: float, *, still: boo
             stream = container.add_stream("libx264", rate=FPS)
             stream.width, stream.height = scene.size
             stream.pix_fmt = "yuv420p"
-            # Each picture on its own is decodable soon, and frames that stand still cost nothing.
+            # Frequent key frames start decoding quickly, and still frames compress to almost
+            # nothing.
             stream.options = {"preset": "ultrafast", "crf": "20", "g": str(FPS), "bf": "0"}
             for index in _indices(scene, wanted, len(pictures), seconds):
                 frame = av.VideoFrame.from_ndarray(pictures[index], format="bgr24")
                 container.mux(stream.encode(frame))
             container.mux(stream.encode())
     except (av.FFmpegError, OSError) as error:
-        raise CaptureError(f"the demo's {scene.name} cannot be filmed: {error}") from None
+        raise CaptureError(f"cannot create the demo video {scene.name}: {error}") from None
     return wanted
 
 
 def picture_of(video: Path, index: int) -> NDArray[np.uint8]:
-    """Reads frame *index* of *video*, which begins again at its end; BGR ``[h, w, 3]``."""
+    """Reads frame *index* of the looped *video* as BGR ``[h, w, 3]``."""
     import av
 
     picture = None
@@ -122,7 +123,7 @@ def picture_of(video: Path, index: int) -> NDArray[np.uint8]:
 
 
 def _shot(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
-    """Reads the pictures of the scene's shot in *source* at :data:`FPS`."""
+    """Reads the frames of the scene's clip from *source* at :data:`FPS`."""
     import av
     import cv2
 
@@ -138,7 +139,9 @@ def _shot(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
 
 
 def _indices(scene: Scene, wanted: int, there: int, seconds: float) -> Sequence[int]:
-    """Returns the picture for each frame: forwards, then backwards, since a cut would be motion."""
+    """Returns the clip index of each frame. Plays back and forth, because a cut looks like
+    motion.
+    """
     found = []
     at = 0
     for number in range(wanted):

@@ -1,4 +1,4 @@
-"""Shows a node on the terminal: progress while it starts, a live table, the counts at its end."""
+"""Terminal output for a node: start-up progress, the live table and the final summary."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _REFRESH_S = 0.25
 _SAY_S = 10.0
-# Threads of one program that wait for each other wait less.
+# Waiting for a CPU this many times longer than running points to other programs.
 _BUSY = 2.0
 
 ShowProgress = Callable[[str, "float | None"], None]
@@ -70,7 +70,7 @@ def checks_table(parts: Iterable[tuple[str, str, Sequence[Check]]]) -> Table:
 
 
 class FrameRates:
-    """Computes frames a second, in and out, over the last seconds, from snapshots."""
+    """Computes recent input and output frame rates from snapshots."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, dict[object, int]]] = deque()
@@ -93,7 +93,7 @@ class FrameRates:
 
 
 def render(now: NodeSnapshot, rates: FrameRates) -> RenderableType:
-    """Draws a line for each stream, or three where the terminal is too narrow for that."""
+    """Renders one line per stream, or three if the terminal is narrow."""
     return Group(_Streams(now, rates), _footer(now))
 
 
@@ -113,7 +113,7 @@ def _pairs(now: NodeSnapshot) -> Iterator[tuple[str, str, CameraFrames]]:
 
 
 class _Streams:
-    """Draws a table if it fits the terminal, else short lines: no figure is cut off."""
+    """Renders a table if it fits the terminal, otherwise short lines, so no number is truncated."""
 
     def __init__(self, now: NodeSnapshot, rates: FrameRates) -> None:
         self._now = now
@@ -154,7 +154,7 @@ def _lines(now: NodeSnapshot, rates: FrameRates) -> Table:
         table.add_column(name, no_wrap=True)
     for name in ("in", "out", "held", "passed", "ok", "late", "drop", "fail", "p50", "p99"):
         table.add_column(name, justify="right", no_wrap=True)
-    table.add_column("")
+    table.add_column("outputs")
     for app, camera, found in _pairs(now):
         f = found.frames
         table.add_row(
@@ -174,7 +174,7 @@ def _lines(now: NodeSnapshot, rates: FrameRates) -> Table:
 def _footer(now: NodeSnapshot) -> Text:
     reasons = [f"{n}: {v.reason}" for n, v in now.cameras.items() if v.reason and v.reason != "end"]
     reasons += [f"device {n} is lost: {d.lost}" for n, d in now.devices.items() if d.lost]
-    text = f"{now.name}   {now.seconds:.0f} s   inferred: {_inferred(now)}"
+    text = f"{now.name}   {now.seconds:.0f} s   inferences: {_inferred(now)}"
     return Text("\n".join([text, *reasons[:5]]), style="dim")
 
 
@@ -226,7 +226,7 @@ def show_node(node: Node, *, duration: float | None, quiet: bool) -> None:
         rates = FrameRates()
         live: Live | None = None
         if not quiet and console.is_terminal:
-            # The table tells what cameras do; lines of a log would tear it.
+            # The table shows the camera states, and log lines would disrupt it.
             logging.getLogger("edgesdk.capture").setLevel(logging.ERROR)
             live = stack.enter_context(
                 Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False)
@@ -243,8 +243,7 @@ def show_node(node: Node, *, duration: float | None, quiet: bool) -> None:
 
 
 def answer(document: Any, as_json: bool, *words: str) -> None:
-    """Prints *document* for programs on standard output, or *words* for people on standard
-    error."""
+    """Prints *document* on standard output with *as_json*, otherwise *words* on standard error."""
     if as_json:
         print_line(document)
     else:
@@ -253,8 +252,9 @@ def answer(document: Any, as_json: bool, *words: str) -> None:
 
 @contextmanager
 def progress_display(quiet: bool) -> Iterator[ShowProgress]:
-    """Gives a function to call with progress: bars on a terminal, else a line for each step and
-    every ten seconds. Says so where it is slow because other programs need the processor."""
+    """Yields a progress callback. It draws bars on a terminal, and otherwise prints a line per step
+    and every ten seconds. It adds a note if other programs are competing for the CPU.
+    """
     if quiet:
         yield lambda what, part: None
         return
@@ -263,7 +263,7 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
     def why_slow() -> str:
         ran, waited = _processor_seconds()
         busy = waited - waited_s > max(_SAY_S, _BUSY * (ran - ran_s))
-        return " (slow: other programs need the processor)" if busy else ""
+        return " (slow: other programs are using the CPU)" if busy else ""
 
     if not console.is_terminal:
         began: dict[str, float] = {}
@@ -306,7 +306,7 @@ def _time(seconds: float) -> str:
 
 
 def _processor_seconds() -> tuple[float, float]:
-    """Returns for how long this process's threads have run, and have waited for a processor."""
+    """Returns the seconds that this process's threads have run and have waited for a CPU."""
     ran = waited = 0
     for file in Path("/proc/self/task").glob("*/schedstat"):
         with suppress(OSError):  # the thread has ended
@@ -316,13 +316,12 @@ def _processor_seconds() -> tuple[float, float]:
 
 
 def fetching(tell: ShowProgress) -> Callable[[str, int, int | None], None]:
-    """Returns a callback for downloads (what, bytes so far, bytes in all) that shows them by
-    *tell*."""
+    """Returns a download callback (name, bytes received, total bytes) that reports to *tell*."""
     return lambda what, done, total: tell(f"fetching {what}", done / total if total else None)
 
 
 def summary_lines(summary: RunSummary) -> list[str]:
-    """Describes a run that has ended, for people: one string a line."""
+    """Formats the summary of a finished run as lines of text."""
     lines = []
     for app, found in summary.applications.items():
         for camera, one in found.cameras.items():
@@ -330,7 +329,7 @@ def summary_lines(summary: RunSummary) -> list[str]:
     for name, view in summary.cameras.items():
         restarts = f", {view.restarts} restarts" if view.restarts else ""
         reason = f" ({view.reason})" if view.reason else ""
-        damaged = f", {view.damaged} damaged pictures left out" if view.damaged else ""
+        damaged = f", {view.damaged} damaged frames skipped" if view.damaged else ""
         damaged += f", {view.unrecorded} not recorded" if view.unrecorded else ""
         codec = f" of {view.codec}" if view.codec else ""
         lines.append(
@@ -342,7 +341,7 @@ def summary_lines(summary: RunSummary) -> list[str]:
     for sink in summary.sinks.values():
         if sink.pending or sink.discarded:
             lines.append(
-                f"sink {sink.name}: {sink.delivered} delivered, {sink.pending} wait, "
+                f"sink {sink.name}: {sink.delivered} delivered, {sink.pending} pending, "
                 f"{sink.discarded} discarded ({sink.last_error})"
             )
     lines.append(f"{summary.seconds:.1f} s")
@@ -350,8 +349,7 @@ def summary_lines(summary: RunSummary) -> list[str]:
 
 
 def _overload(summary: RunSummary) -> list[str]:
-    """Says what to do where a tenth of the frames came too late, or not to an end: less, unless
-    devices were lost."""
+    """Returns advice if over 10% of the frames were late or dropped, or lists the lost devices."""
     counts = [one for app in summary.applications.values() for one in app.cameras.values()]
     passed = sum(one.frames.passed for one in counts)
     lost = sum(
@@ -362,9 +360,9 @@ def _overload(summary: RunSummary) -> list[str]:
     if devices or lost * 10 <= passed or lost < 10:
         return devices
     return [
-        f"too much for this machine: {lost} of {passed} frames were late or dropped. Look at fewer "
-        "(sample(fps=...)), give them more time (deadline=...), or let a recording wait for each "
-        "(FILE?pace=fast)"
+        f"this machine is overloaded: {lost} of {passed} frames were late or dropped. Lower the "
+        "frame rate (sample(fps=...)), extend the deadline (deadline=...), or process every "
+        "frame of a file without a deadline (FILE?pace=fast)"
     ]
 
 

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk doctor``: what works on this machine, why the rest does not, what to do."""
+"""``edgesdk doctor``: checks this machine, a camera or a cluster, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -26,27 +26,38 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 def doctor(
     camera: Annotated[
         str | None,
-        typer.Argument(metavar="[URI]", help="Test the way to this camera's pictures instead."),
+        typer.Argument(
+            metavar="[URI]", help="Test the connection to this camera instead of this machine."
+        ),
     ] = None,
     cluster: Annotated[
         Path | None,
-        typer.Option(metavar="BUNDLE", help="Test the way to the cluster's other nodes instead."),
+        typer.Option(
+            metavar="BUNDLE", help="Test the connections to the cluster's nodes, using this bundle."
+        ),
     ] = None,
     peer: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST:PORT", help="With --cluster: a node to test; repeatable."),
+        typer.Option(metavar="HOST:PORT", help="With --cluster: a node to test. Repeatable."),
     ] = None,
     report: Annotated[
         bool,
-        typer.Option("--report", help=f"Write all of it to {REPORT}, to be sent with a question."),
+        typer.Option("--report", help=f"Also write the findings to {REPORT}, for a bug report."),
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the result as one JSON document.")
+    ] = False,
 ) -> None:
-    """Show what works on this machine, why the rest does not, and the next step to take.
+    """Check this machine, a camera or a cluster, and suggest fixes.
 
-    Ends with 0 where a model can run on frames, with 4 where no backend works, else with 1. With
-    --cluster: 0, or 8 where something between the nodes is broken. With URI: 0, or 5 where the
-    camera gives no pictures.
+    Exits with code 0 if models can run on frames, 4 if no backend works, and 1 for other failures.
+    With --cluster, exits with code 8 if a check fails. With URI, exits with code 5 if the camera
+    delivers no frames.
+
+    \b
+    Example:
+      edgesdk doctor
+      edgesdk doctor rtsp://user:password@192.168.1.20/stream1
     """
     if camera is not None:
         from edgesdk.cli.doctor_camera import examine_camera
@@ -55,7 +66,7 @@ def doctor(
     if cluster is not None:
         return _examine_cluster(cluster, peer or [], as_json=as_json)
     if peer:
-        raise typer.BadParameter("--peer is for --cluster BUNDLE")
+        raise typer.BadParameter("--peer requires --cluster BUNDLE")
     document = examine()
     if report:
         Path(REPORT).write_bytes(msgspec.json.format(encode(document), indent=1))
@@ -64,14 +75,14 @@ def doctor(
     else:
         _show(document)
         if report:
-            typer.echo(f"{REPORT} has all of it; it names folders and devices of this machine.")
+            typer.echo(f"Wrote {REPORT}. It contains directory and device names of this machine.")
     if not document["ready"]:
         works = any(backend["available"] for backend in document["backends"])
         raise typer.Exit(1 if works else BackendUnavailable.exit_code)
 
 
 def examine() -> dict[str, Any]:
-    """Looks at everything; takes as long as importing each runtime. Never raises EdgeError."""
+    """Runs all checks, which imports every inference runtime. Never raises EdgeError."""
     from edgesdk import __version__
     from edgesdk.config import NodeConfig
     from edgesdk.runtime.node_spec import cache_directory
@@ -136,7 +147,7 @@ def _show(document: dict[str, Any]) -> None:
             devices = ", ".join(f"{d.name} ({d.full_name})" for d in backend["devices"])
             detail, step = f"{together or backend['version']} on {devices}", ""
         else:
-            detail = f"{together}: " * bool(together) + (detail or "no device of it is here")
+            detail = f"{together}: " * bool(together) + (detail or "no device found")
         state: CheckState = "ok" if backend["devices"] else "missing"
         inference.append(Check(backend["name"], state, detail, step))
     findings = document["findings"]
@@ -146,11 +157,11 @@ def _show(document: dict[str, Any]) -> None:
     if document["ready"]:
         console.print("Models run on this machine. Try: edgesdk demo")
     else:
-        console.print("No model can run on frames here: see above.")
+        console.print("Models cannot run on this machine: see the checks above.")
 
 
 def _examine_cluster(bundle: Path, peers: list[str], *, as_json: bool) -> None:
-    """Tests the connections to the other nodes; ends with 8 where something is broken."""
+    """Tests the connections to the other nodes. Exits with code 8 if a check fails."""
     from edgesdk.cluster.diagnosis import diagnose
     from edgesdk.cluster.discovery import parse_address
 

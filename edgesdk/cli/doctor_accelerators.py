@@ -1,8 +1,7 @@
-"""Answers an owner's first question: why is my accelerator not used?
+"""Finds out why an accelerator is not used.
 
-Each chip that is seen on a bus is followed link by link, as far as it goes: its driver, this user's
-permission, the runtime, the device that the runtime lists, and an inference there. The first link
-that fails is told, with the step to take.
+For each accelerator on a bus, the checks run in order: kernel driver, device permissions, runtime,
+the runtime's device list, and a test inference. The first failure is reported with its remedy.
 """
 
 from __future__ import annotations
@@ -21,11 +20,13 @@ _USB, _PCI = "sys/bus/usb/devices", "sys/bus/pci/devices"
 
 
 class _Chip(NamedTuple):
-    """Describes a kind of accelerator.
+    """A type of accelerator.
 
-    ids: (vendor, product) on USB; (vendor, prefix of the class, or a product) on PCI. node: what
-    its driver makes below /dev; *driver* brings it. device: how its name begins in *backend*;
-    *runtime* is the step where the runtime does not list it.
+    ids: (vendor, product) on USB; (vendor, class prefix or product) on PCI.
+    node: the device node pattern under /dev.
+    driver: the remedy if that node is missing.
+    device: the prefix of the device's name in *backend*.
+    runtime: the remedy if the runtime does not list the device.
     """
 
     name: str
@@ -39,7 +40,7 @@ class _Chip(NamedTuple):
 
 _RENDER = "dri/renderD*"
 _CHIPS = (
-    # The ids of a stick before and after its first opening.
+    # The USB accelerator changes its id when it is first opened.
     _Chip("Coral Edge TPU", (("1a6e", "089a"), ("18d1", "9302")), "", "", "coral", "usb"),
     _Chip(
         "Coral Edge TPU (PCIe)",
@@ -56,7 +57,7 @@ _CHIPS = (
         "load the kernel's driver i915 or xe",
         "openvino",
         "GPU",
-        "apt install intel-opencl-icd, which has to be as new as the chip",
+        "apt install intel-opencl-icd, in a version that supports this GPU",
     ),
     _Chip(
         "Intel NPU",
@@ -65,7 +66,7 @@ _CHIPS = (
         "install Intel's Linux NPU driver",
         "openvino",
         "NPU",
-        "install Intel's Linux NPU driver: its user part (libze-intel-npu1) is missing",
+        "install Intel's Linux NPU driver: its user-space library (libze-intel-npu1) is missing",
     ),
     _Chip(
         "NVIDIA GPU",
@@ -91,18 +92,19 @@ _CHIPS = (
         "hailo*",
         "install HailoRT's driver",
         "hailo",
-        runtime="hailortcli fw-control identify says what is wrong",
+        runtime="run hailortcli fw-control identify for details",
     ),
 )
-_AGAIN = "unplug it and plug it in again; another program may have it"
-# Parts of a board's own chip, which are on no bus.
+_AGAIN = "unplug and reconnect it; another program may be using it"
+# Accelerators inside a system on a chip do not appear on a bus.
 _JETSON = _Chip("NVIDIA Jetson", (), "", "", "tensorrt", "gpu", "in a container: --runtime nvidia")
 _ROCKCHIP = _Chip("Rockchip NPU", (), "", "", "rknn", "npu", "report this")
 
 
 def try_devices(devices: Mapping[str, Sequence[str]], cache: Path) -> list[VerifyResult]:
-    """Runs a model on each of *devices*, by backend, where one of the models here has a variant for
-    it; and on the processor, to compare. *cache* is the folder of models."""
+    """Runs an installed model on each of *devices* (by backend) that has a suitable variant, and on
+    the CPU for comparison. *cache* is the model cache.
+    """
     from edgesdk.inference import get_backend
     from edgesdk.models import ModelRegistry
     from edgesdk.models.verify import verify
@@ -134,10 +136,11 @@ def check_accelerators(
     *,
     places: Mapping[str, tuple[str, str]] | None = None,
 ) -> Iterator[Check]:
-    """Checks each accelerator below *root*, where ``dev``, ``etc`` and ``sys`` are looked for.
+    """Checks each accelerator found in ``dev``, ``etc`` and ``sys`` under *root*.
 
-    unavailable: of backends that do not work, why and the next step. devices: of the others, the
-    devices that they list. places: a backend and its device by address on PCI, where that is known.
+    unavailable: the reason and remedy for each backend that does not work.
+    devices: the devices that each working backend lists.
+    places: the backend and device for each known PCI address.
     """
 
     told: set[tuple[str, str]] = set()
@@ -150,15 +153,15 @@ def check_accelerators(
         if chip.node and not nodes:
             return limited(f"no driver (/dev/{chip.node})", chip.driver)
         if not nodes and where.startswith("USB"):
-            step = "in a container: --device /dev/bus/usb, as its first use gives it a new address"
+            step = "in a container, use --device /dev/bus/usb: the USB address changes on first use"
             return limited("its device is not in /dev/bus/usb", step)
         closed = [node for node in nodes if not os.access(node, os.R_OK | os.W_OK)]
         if closed:
             group = _group(closed[0])
             step = f"add this user to the group {group}"
-            if group == "root":  # nobody else was ever let in
+            if group == "root":  # no group has been granted access
                 whose = "libedgetpu's" if chip.backend == "coral" else "the driver's"
-                step = f"install {whose} udev rule, which gives it to a group, and join that"
+                step = f"install {whose} udev rule and join the group that it grants access to"
             return limited(f"no permission for /{closed[0].relative_to(root)}", step)
         mine = [way for address, way in (places or {}).items() if address in where]
         if not mine and chip.backend in unavailable:
@@ -174,14 +177,15 @@ def check_accelerators(
     for chip in _CHIPS:
         seen = _seen(chip, root)
         nodes = sorted((root / "dev").glob(chip.node)) if chip.node else _usb_nodes(seen, root)
-        # Which chip a render node belongs to, only the bus tells.
+        # Only the bus shows which GPU a render node belongs to.
         if seen or (nodes and chip.node != _RENDER):
             yield follow(chip, ", ".join(seen) or f"/dev/{nodes[0].name}", nodes)
     if (root / "etc/nv_tegra_release").exists():
         yield follow(_JETSON, "on this board", [])
     if "rockchip,rk35" in _word(root / "proc/device-tree/compatible"):
         yield follow(_ROCKCHIP, "on this board", [])
-    # A second chip of a kind, a container that sees no bus, a server: only the runtime lists them.
+    # Some devices are known only to the runtime: a second one of a type, one in a container without
+    # bus access, or a remote server.
     for backend, names in devices.items():
         for device in names:
             if (backend, device) not in told:
@@ -189,22 +193,22 @@ def check_accelerators(
 
 
 def _tried(name: str, where: str, way: tuple[str, str], trials: Sequence[VerifyResult]) -> Check:
-    """Tells how an inference went on the backend and device of *way*."""
+    """Reports the test inference on the backend and device in *way*."""
     device = ":".join(way)
     trial = next((t for t in trials if (t.backend, t.device) == way), None)
     if trial is None:
-        step = f"give a model a variant for {way[0]}: edgesdk models show NAME says how"
-        return Check(name, "ok", f"{where}{device}; no model here has a variant for it", step)
+        step = f"add a model variant for {way[0]}: see edgesdk models show NAME"
+        return Check(name, "ok", f"{where}{device}; no installed model has a variant for it", step)
     if trial.outcome not in ("agrees", "runs"):
-        step = "see that it is on and that nothing else uses it; if so, report this"
+        step = "check that it is powered and not used by another program; otherwise report a bug"
         return Check(name, "broken", f"{device}: {trial.file}: {trial.detail}", step)
     took = "" if trial.milliseconds is None else f" in {trial.milliseconds:.1f} ms"
-    agrees = "" if trial.difference is None else ", as the processor does"
+    agrees = "" if trial.difference is None else ", with the same result as the CPU"
     return Check(name, "ok", f"{where}{device} runs {trial.file}{took}{agrees}")
 
 
 def _seen(chip: _Chip, root: Path) -> list[str]:
-    """Returns where on its buses the chip is."""
+    """Returns the bus addresses of the accelerator."""
     found = [
         f"USB {folder.name}"
         for folder in sorted((root / _USB).glob("*"))
@@ -219,7 +223,7 @@ def _seen(chip: _Chip, root: Path) -> list[str]:
 
 
 def _usb_nodes(seen: Sequence[str], root: Path) -> list[Path]:
-    """Returns the device nodes of what was seen on USB."""
+    """Returns the device nodes of the USB addresses in *seen*."""
     nodes = []
     for name in seen:
         folder = root / _USB / name.removeprefix("USB ")

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk doctor rtsp://...``: tests the connection to a camera step by step."""
+"""``edgesdk doctor URI``: tests the connection to a camera step by step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 LOOK_SECONDS = 5.0
 TRY_SECONDS = "2s"
-# Where cameras of known makes have their main stream.
+# Main stream paths by manufacturer.
 ADDRESSES = {
     "rtsp": {
         "Hikvision, Annke, EZVIZ": "/Streaming/Channels/101",
@@ -45,7 +45,7 @@ ADDRESSES = {
 }
 
 
-# Where cameras listen, if not on the usual port.
+# Common ports by URL scheme.
 PORTS = {
     "rtsp": (554, 8554, 10554),
     "rtsps": (322, 443),
@@ -55,8 +55,11 @@ PORTS = {
 
 
 class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk doctor URI --json`` prints. *addresses* are worth a try, without
-    credentials; those that were tried and work are in *working*."""
+    """The output of ``edgesdk doctor URI --json``.
+
+    addresses: suggested URLs, without credentials.
+    working: the suggestions that delivered a frame.
+    """
 
     schema: Literal[1] = 1
     command: Literal["doctor"] = "doctor"
@@ -68,11 +71,10 @@ class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def examine_camera(uri: str, *, as_json: bool) -> None:
-    """Prints how far the connection to *uri* gets; exits with CaptureError's code if no pictures
-    come.
+    """Prints the result of each connection step. Exits with CaptureError's code if no frames
+    arrive.
 
-    Raises:
-        UsageError: *uri* cannot mean a source.
+    Raises UsageError if *uri* is not a valid source.
     """
     from edgesdk.capture import parse_source
     from edgesdk.errors import CaptureError
@@ -93,7 +95,7 @@ class _Examination:
         self._source = source
         self._network = source.kind in (Kind.RTSP, Kind.HTTP)
         self._steps: list[Check] = []
-        self._other_path = True  # may do better
+        self._other_path = True  # whether a different URL path could help
 
     def run(self) -> CameraDoctorDocument:
         """Takes the steps in order, up to the first that fails."""
@@ -130,7 +132,7 @@ class _Examination:
         try:
             address = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
         except OSError as error:
-            advice = "write the camera's IP address, which its app or your router shows"
+            advice = "use the camera's IP address, which its app or your router shows"
             return self._step("name", "broken", f"{host}: {error.strerror}", advice)
         if address != host:
             self._step("name", "ok", f"{host} is {address}")
@@ -146,7 +148,8 @@ class _Examination:
         except OSError as error:
             said = error.strerror or f"no answer within {self._source.timeout:g} s"
             advice = (
-                "is the camera on, in this network, and not behind a firewall? Try: ping " + host
+                "check that the camera is on, in this network and not behind a firewall: ping "
+                + host
             )
             return self._step("connection", "broken", f"{host}, port {port}: {said}", advice)
         self._step("connection", "ok", f"port {port} is open")
@@ -165,16 +168,18 @@ class _Examination:
                 return self._step("tls", "ok", str(secure.version()))
         except ssl.SSLCertVerificationError as error:
             detail = f"its certificate is not trusted ({error.verify_message})"
-            advice = "usual for cameras: add edge.verify=0 to the address, behind a '?' or '&'"
+            advice = "this is common for cameras: add edge.verify=0 to the URL, after a '?' or '&'"
             return self._step("tls", "broken", detail, advice)
         except OSError as error:
             scheme = self._source.location.partition("s://")[0]
-            said = str(getattr(error, "reason", None) or "it hangs up").lower().replace("_", " ")
-            detail = f"port {port} does not speak TLS as this machine does ({said})"
+            said = (
+                str(getattr(error, "reason", None) or "connection closed").lower().replace("_", " ")
+            )
+            detail = f"the TLS handshake on port {port} failed ({said})"
             return self._step("tls", "broken", detail, f"try {scheme}:// instead")
 
     def _look(self, source: Source) -> bool:
-        """Logs in, opens the stream, and reads its pictures for some seconds."""
+        """Authenticates, opens the stream and reads frames for a few seconds."""
         from edgesdk.capture import Kind
         from edgesdk.capture.picture import CameraRefusal, Silent
         from edgesdk.capture.worker import open_reader
@@ -191,37 +196,39 @@ class _Examination:
             said = words(error)
             if error.status in (401, 403):
                 advice = (
-                    "many cameras have a user of their own for RTSP and ONVIF, set up in the app; "
-                    "some lock out who was wrong several times: wait some minutes"
+                    "many cameras have a separate user for RTSP and ONVIF, set up in their app; "
+                    "some lock the account after several failed attempts: wait a few minutes"
                 )
                 if "@" not in source.redacted:
-                    advice = "write them before the host: //USER:PASSWORD@HOST"
+                    advice = "add the credentials before the host: //USER:PASSWORD@HOST"
                 return self._step("login", "broken", said, advice)
             if self._network:
-                self._step("login", "ok", "accepted, or not asked for")
+                self._step("login", "ok", "accepted, or not required")
             if error.status == 453 or error.status >= 500:
-                advice = "close other programs that watch this camera, or restart it"
+                advice = "close other programs that stream from this camera, or restart it"
                 return self._step("pictures", "broken", said, advice)
             advice = "the path after the host is wrong: try the addresses below"
             if error.status == 461:
                 other = "udp" if source.transport == "tcp" else "tcp"
-                advice = f"add edge.transport={other} to the address, behind a '?' or '&'"
+                advice = f"add edge.transport={other} to the URL, after a '?' or '&'"
                 self._other_path = False
             return self._step("stream", "broken", said, advice)
         except Silent as error:
-            advice = "too many viewers at once? Close other programs, or restart the camera"
+            advice = "the camera may have too many viewers: close other programs, or restart it"
             if source.kind is Kind.RTSP and source.transport == "tcp":
                 advice += "; some cameras send over UDP only: add edge.transport=udp"
             return self._step("pictures", "broken", words(error), advice)
         except CaptureError as error:
-            advice = "does another program (VLC, ffplay) show this address?"
+            advice = "check whether another program (VLC, ffplay) can play this URL"
             if "a codec" in str(error):
                 advice = "choose H.264 or H.265 in the camera's settings"
             elif "'text/html'" in str(error):
-                advice = "this is a page for people; its pictures have another path: see below"
+                advice = "this is a web page; the stream has a different path: see below"
             elif "answer in RTSP" in str(error):
                 self._other_path = False
-                advice = "another port? Cameras have RTSP at 554, or say so in their settings"
+                advice = (
+                    "try another port: RTSP normally uses 554, or the port in the camera's settings"
+                )
             elif not self._network:
                 advice = ""
             return self._step("stream", "broken", words(error), advice)
@@ -237,12 +244,15 @@ class _Examination:
                 break
         seconds = max(time.monotonic() - began, 0.001)
         if self._network:
-            self._step("login", "ok", "accepted, or not asked for")
+            self._step("login", "ok", "accepted, or not required")
         self._step("stream", "ok", f"{reader.codec}, {size}")
         damaged = reader.damaged
         detail = f"{count} in {seconds:.1f} s, {damaged} damaged"
         if damaged > count // 20:
-            advice = "the network loses data: a cable, or a lower bit rate in the camera's settings"
+            advice = (
+                "the network is losing data: use a cable, or lower the bit rate in the camera's "
+                "settings"
+            )
             self._step("pictures", "limited", detail, advice)
             return count > 0
         return self._step("pictures", "ok" if count else "broken", detail)
@@ -250,22 +260,22 @@ class _Examination:
     def _ask_onvif(self) -> OnvifCamera | None:
         from edgesdk.capture.onvif import ask_onvif
 
-        # A wrong password that is tried again and again locks the user out.
+        # Repeating a wrong password could lock the account.
         if self._failed("name") or self._failed("login"):
             return None
         found = ask_onvif(self._source.location)
         if found is None:
-            self._step("onvif", "missing", "the camera does not speak ONVIF, or it is switched off")
+            self._step("onvif", "missing", "the camera does not support ONVIF, or it is disabled")
             return None
         what = " ".join(filter(None, (found.make, found.model))) or "a camera"
         if found.problem:
             self._step("onvif", "limited", f"{what}: {self._source.conceal(found.problem)}")
         else:
-            self._step("onvif", "ok", f"{what} names {len(found.streams)} streams")
+            self._step("onvif", "ok", f"{what} reports {len(found.streams)} streams")
         return found
 
     def _suggestions(self, onvif: OnvifCamera | None) -> dict[str, str]:
-        """Lists addresses to try: those that the camera names, else those of known makes."""
+        """Lists URLs to try: those that the camera reports, or else the manufacturers' defaults."""
         from edgesdk.redaction import split_url
 
         if onvif is not None and onvif.streams:
@@ -284,7 +294,7 @@ class _Examination:
         }
 
     def _answers(self, address: str) -> bool:
-        """Returns whether *address* gives a picture, with the credentials that the user gave."""
+        """Returns whether *address* delivers a frame with the user's credentials."""
         from edgesdk.capture import parse_source
         from edgesdk.capture.worker import open_reader
         from edgesdk.errors import EdgeError
@@ -327,10 +337,10 @@ def _show(document: CameraDoctorDocument) -> None:
         return
     if document.working:
         login = ", with your user name and password" if "@" in document.camera else ""
-        console.print(f"These addresses of it give pictures{login}:")
+        console.print(f"These URLs deliver frames{login}:")
         for address in document.working:
             console.print(Text(f"  {address}"))
     elif document.addresses:
-        console.print("Addresses that cameras of known makes use; none gave a picture here:")
+        console.print("Default URLs by manufacturer (none of them delivered a frame):")
         for make, address in document.addresses.items():
             console.print(Text(f"  {make}: {address}"))

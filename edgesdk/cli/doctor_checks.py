@@ -1,6 +1,6 @@
-"""Checks what edgesdk needs of this machine: the findings of ``edgesdk doctor``.
+"""The system checks of ``edgesdk doctor``.
 
-Each check looks at one thing, changes nothing, and says the next step to take.
+Each check tests one requirement without changing anything, and gives a remedy if it fails.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ _CLOCK_AT_LEAST = 1_767_225_600  # 2026-01-01: this version did not exist before
 
 
 def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Check]:
-    """Runs all checks but those of backends and accelerators. Never raises: a check that fails is a
-    finding.
+    """Runs all checks except those of backends and accelerators. Never raises: an exception becomes
+    a finding.
 
-    root: where ``dev``, ``etc`` and ``sys`` are looked for. now: seconds since 1970, UTC.
+    root: the directory that contains ``dev``, ``etc`` and ``sys``.
+    now: Unix time in seconds.
     """
     now = time.time() if now is None else now
     checks: tuple[tuple[str, Callable[[], Iterator[Check]]], ...] = (
@@ -61,7 +62,7 @@ def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Chec
 
 
 def _usable(name: str, good: bool, detail: str, step: str) -> Check:
-    """Makes the check of something that is there; *step* is what to do where it is not *good*."""
+    """Returns the check for an installed component. *step* is the remedy if it is not *good*."""
     return Check(name, "ok" if good else "limited", detail, "" if good else step)
 
 
@@ -81,11 +82,11 @@ def _core() -> Iterator[Check]:
                 raise RuntimeError("a frame came back changed")
             taken.release()
     except Exception as error:
-        step = "install edgesdk again from its source folder or its wheel, never by name: "
+        step = "reinstall edgesdk from its source directory or wheel, not by package name: "
         step += "pip install --force-reinstall --no-deps PATH"
         yield Check("frame ring", "broken", f"{type(error).__name__}: {error}", step)
     else:
-        yield Check("frame ring", "ok", "a frame went through shared memory")
+        yield Check("frame ring", "ok", "a test frame passed through shared memory")
 
 
 def _shared_memory(root: Path) -> Iterator[Check]:
@@ -95,15 +96,15 @@ def _shared_memory(root: Path) -> Iterator[Check]:
         yield Check("shared memory", "broken", detail, "mount a tmpfs at /dev/shm")
         return
     free = shutil.disk_usage(folder).free
-    detail = f"{free >> 20} MB free in {folder}, {free // (4 * _FRAME_1080P)} cameras of 1080p"
-    step = "give it more (in a container: --shm-size=1g)"
+    detail = f"{free >> 20} MB free in {folder}, {free // (4 * _FRAME_1080P)} cameras at 1080p"
+    step = "enlarge /dev/shm (in a container: --shm-size=1g)"
     yield _usable("shared memory", free >= _RINGS_WANTED, detail, step)
 
 
 def _clock(now: float) -> Iterator[Check]:
     stamp = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now))
     if now < _CLOCK_AT_LEAST:
-        step = "set it, or start an NTP client: results carry UTC times"
+        step = "set the clock or start an NTP client: results have UTC timestamps"
         yield Check("clock", "broken", f"{stamp}, which is in the past", step)
     else:
         yield Check("clock", "ok", stamp)
@@ -120,12 +121,12 @@ def _video() -> Iterator[Check]:
     decodes = f"cannot decode {', '.join(lacking)}" if lacking else "decodes H.264, H.265, MJPEG"
     yield _usable("PyAV", not lacking, f"{av.__version__}, {decodes}", step)
     if "libx264" in av.codecs_available:
-        found = _decodes() or "software: no chip here decodes video"
+        found = _decodes() or "software: no hardware video decoder found"
         yield Check("decode", "ok", f'"auto" is {found}')
 
 
 def _decodes() -> str:
-    """Returns the interface by which a chip decodes H.264 here; empty where none does."""
+    """Returns the hardware H.264 decoding interface, or an empty string if there is none."""
     import av
 
     from edgesdk.capture.decoder import SOFTWARE, VideoDecoder, interfaces_here
@@ -159,11 +160,11 @@ def _gstreamer() -> Iterator[Check]:
     cv2 = importlib.import_module("cv2")
     row = re.search(r"GStreamer:\s+(\S+)", str(cv2.getBuildInformation()))
     if row is not None and row.group(1).upper().startswith("YES"):
-        yield Check("GStreamer", "ok", "by OpenCV")
+        yield Check("GStreamer", "ok", "through OpenCV")
     elif find_spec("gi") is not None:
-        yield Check("GStreamer", "ok", "by PyGObject")
+        yield Check("GStreamer", "ok", "through PyGObject")
     else:
-        detail = "neither this OpenCV nor PyGObject brings it; gst: sources need it"
+        detail = "not available through OpenCV or PyGObject; required for gst: sources"
         step = "apt install python3-gi gir1.2-gstreamer-1.0, and a venv with --system-site-packages"
         yield Check("GStreamer", "missing", detail, step)
 
@@ -191,7 +192,7 @@ def _cache() -> Iterator[Check]:
         yield Check("cache", "broken", f"{above} cannot be written", step)
         return
     free = shutil.disk_usage(above).free >> 20
-    step = "free some, or set XDG_CACHE_HOME"
+    step = "free disk space, or set XDG_CACHE_HOME"
     yield _usable("cache", free >= 200, f"{folder}, {free} MB free", step)
     present = [entry.name for entry in registry.list() if entry.present]
     if present:
@@ -201,10 +202,10 @@ def _cache() -> Iterator[Check]:
 
 
 def _cluster() -> Iterator[Check]:
-    """Lets two nodes of a cluster made for it talk to each other in this process."""
+    """Connects two nodes of a temporary cluster within this process."""
     lacking = [name for name in ("cryptography", "zeroconf") if find_spec(name) is None]
     if lacking:
-        detail = f"{', '.join(lacking)} not installed: this machine works alone"
+        detail = f"{', '.join(lacking)} not installed: this machine cannot join a cluster"
         yield Check("two nodes", "missing", detail, f"pip install {' '.join(lacking)}")
         return
     from edgesdk.cluster.diagnosis import check_two_nodes
@@ -218,7 +219,7 @@ def _cluster() -> Iterator[Check]:
 
 
 def _pool() -> Iterator[Check]:
-    """Looks how ``edgesdk serve`` or ``join`` does, on a machine that has a place in a pool."""
+    """Checks the detector pool, if this machine belongs to one."""
     from edgesdk.cli.serve import pool_folder
     from edgesdk.cli.top import look_at_pool
     from edgesdk.errors import UsageError
@@ -228,25 +229,25 @@ def _pool() -> Iterator[Check]:
         return
     command = "edgesdk serve" if (folder / "authority").exists() else "edgesdk join"
     try:
-        look_at_pool()  # a joined box asks the others now, and knows their answer at the next look
+        look_at_pool()  # A joined node fetches the status now and has it for the next call.
         time.sleep(1)
         pool = look_at_pool()[0].pool
     except UsageError:
-        yield Check("pool", "limited", f"{command} does not run", command)
+        yield Check("pool", "limited", f"{command} is not running", command)
         return
     if pool is None:
-        step = "start edgesdk serve beside the recorder; let firewalls pass TCP port 7440"
-        yield Check("pool", "limited", "the machine of edgesdk serve is not found", step)
+        step = "start edgesdk serve on the NVR host, and open TCP port 7440 in firewalls"
+        yield Check("pool", "limited", "the edgesdk serve node was not found", step)
         return
     present = sum(not box.away for box in pool.boxes)
-    detail = f"detection is blind: {pool.blind}" if pool.blind else f"boxes that detect: {present}"
+    detail = f"detection is unavailable: {pool.blind}" if pool.blind else f"nodes online: {present}"
     yield _usable("pool", not pool.blind, detail, "edgesdk top")
 
 
 def _extras() -> Iterator[Check]:
     web = {"starlette": "starlette", "uvicorn": "uvicorn", "prometheus_client": "prometheus-client"}
     for extra, packages, gives in (
-        ("web", web, "page, previews and metrics"),
+        ("web", web, "web UI, previews and metrics"),
         ("mqtt", {"paho": "paho-mqtt"}, "MQTT sinks"),
     ):
         lacking = [package for module, package in packages.items() if find_spec(module) is None]

@@ -1,4 +1,4 @@
-"""Starts the console script; Ctrl-C ends it without a traceback even while modules are imported."""
+"""The console script's entry point. Ctrl-C exits without a traceback, even during imports."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ import sys
 def main() -> None:
     """Runs the command; never returns."""
     _open_closed_streams()
-    # OpenCV's part of a frame is done sooner than a second thread is awake, where models use all
-    # cores.
+    # When inference uses all cores, waking a second OpenCV thread takes longer than the work.
     os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
     command = "".join(sys.argv[1:2])
     if command == "agent":
-        # Its file is read later than now anyway: from its first moment SIGHUP ends nothing.
+        # An early SIGHUP must not kill the agent. It has not read its configuration yet.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     if command in ("agent", "serve", "join"):
-        # What numpy would do with more threads a node does not do; they spin, from the import on.
+        # A node has no use for BLAS threads, and they busy-wait from the moment of import.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-        # Nothing of what is imported becomes garbage, and to look for it is a tenth of the start.
+        # Imports create no garbage, and collecting costs a tenth of the start-up time.
         gc.disable()
     try:
         from edgesdk.cli.main import main as run
@@ -31,8 +30,9 @@ def main() -> None:
 
 
 def _open_closed_streams() -> None:
-    """Puts the null device where the caller closed a standard stream (``>&-``): a socket or a
-    results file would else be given its number, and printed to."""
+    """Opens the null device for each standard stream that the caller closed (``>&-``). Otherwise a
+    socket or results file could get that descriptor and receive printed output.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             while os.open(os.devnull, os.O_RDWR) < number:

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk forget``: shows what a time span holds, and deletes it."""
+"""``edgesdk forget``: previews and deletes a camera's recordings in a time range."""
 
 from __future__ import annotations
 
@@ -23,9 +23,14 @@ _NAMED = 5
 
 
 def forget(
-    camera: Annotated[str, typer.Argument(metavar="CAMERA")],
-    since: Annotated[str, typer.Argument(metavar="FROM", help='Such as "yesterday 15:00" or 2h.')],
-    until: Annotated[str, typer.Argument(metavar="TO", help='Such as "2026-12-17 15:10" or now.')],
+    camera: Annotated[str, typer.Argument(metavar="CAMERA", help="Camera name.")],
+    since: Annotated[
+        str,
+        typer.Argument(metavar="FROM", help='Start time, such as "yesterday 15:00" or 2h (ago).'),
+    ],
+    until: Annotated[
+        str, typer.Argument(metavar="TO", help='End time, such as "2026-12-17 15:10" or now.')
+    ],
     history: HistoryFolder = None,
     config: ConfigFile = None,
     cluster: Cluster = False,
@@ -36,10 +41,15 @@ def forget(
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     any_owner: Annotated[
-        bool, typer.Option("--any-owner", help="Include what other nodes recorded in this folder.")
+        bool, typer.Option("--any-owner", help="Include other nodes' recordings in this directory.")
     ] = False,
 ) -> None:
-    """Delete a camera's video, model outputs and results of a time span."""
+    """Delete a camera's video, model outputs and results in a time range.
+
+    \b
+    Example:
+      edgesdk forget door "yesterday 15:00" "yesterday 16:00" --dry-run
+    """
     from edgesdk.cli.past import parse_span
     from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import Archive
@@ -74,8 +84,11 @@ def forget(
 def _folders(
     archive: Archive, camera: str, settings: Config, *, any_owner: bool, as_node: bool
 ) -> list[str]:
-    """Returns the folders to delete from. *as_node*: *settings* say which node this is; otherwise
-    it may be an administrator, to whom every folder is another's. Raises UsageError."""
+    """Returns the folders to delete from. Raises UsageError.
+
+    as_node: *settings* identify the node. Otherwise the caller may be an administrator who owns
+    none of the folders.
+    """
     from edgesdk.history.forgetting import folders_of
     from edgesdk.history.node_history import read_note
     from edgesdk.history.ownership import read_owner_id
@@ -84,7 +97,9 @@ def _folders(
     found = folders_of(archive, camera)
     if not found:
         listed = ", ".join(archive.cameras()) or "none"
-        raise UsageError(f"nothing is kept of a camera {camera!r}; cameras there: {listed}")
+        raise UsageError(
+            f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
+        )
     note = None if as_node else read_note(settings)
     owner = (note and note.owner) or read_owner_id(state_directory(settings.node))
     others = {name: mark for name, mark in found.items() if mark and mark.owner != owner}
@@ -104,12 +119,12 @@ def _forget_everywhere(
 ) -> None:
     body = {"camera": camera, "start_ns": span[0], "end_ns": span[1], "details": True}
     if dry_run or asks:
-        # A verb of its own: an older node would ignore a flag, and delete.
+        # A separate verb, because an older node would ignore a dry-run flag and delete.
         answers, failures = nodes.ask("history.preview", body)
         for node, answer in answers.items():
             _show(node, _erasure(answer), span, done=False)
         if dry_run:
-            _fail(f"it is not known what these nodes hold of {camera}", failures)
+            _fail(f"cannot determine which recordings of {camera} these nodes hold", failures)
             return
         for node, reason in failures.items():
             print(f"{node}: amount unknown: {reason}")

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk graph``: shows an application's graph, and what several of them share."""
+"""``edgesdk graph``: shows the operator graph of applications and the operators they share."""
 
 from __future__ import annotations
 
@@ -13,19 +13,23 @@ from edgesdk.cli.options import Json
 
 def graph(
     applications: Annotated[
-        list[str], typer.Argument(metavar="FILE.py:NAME...", help="One application or more.")
+        list[str], typer.Argument(metavar="FILE.py:NAME...", help="One or more applications.")
     ],
     camera: Annotated[
         list[str] | None,
-        typer.Option("--camera", metavar="NAME", help="A camera's name; repeat for several."),
+        typer.Option("--camera", metavar="NAME", help="Camera name. Repeatable."),
     ] = None,
     mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid flowchart.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show an application's graph, and what is shared where several are given.
+    """Show the operator graph of one or more applications.
 
-    Applications are compiled as they are for a run: mistakes are found and models looked up, but
-    nothing is opened or loaded. Operators that several applications share are marked.
+    Compiles the applications and resolves their models, so errors are reported, but opens no camera
+    and loads no model. Operators that several applications share are marked.
+
+    \b
+    Example:
+      edgesdk graph people.py:people --mermaid
     """
     from edgesdk.errors import UsageError
     from edgesdk.graph import compile_applications, load_application
@@ -39,7 +43,7 @@ def graph(
 
     def cameras_of(application: Application[object]) -> list[str]:
         if camera:
-            named = [name.partition("=")[0] for name in camera]  # NAME=URI, as for a run, will do
+            named = [name.partition("=")[0] for name in camera]  # NAME=URI is accepted, as in run
             wanted = [name for name in named if application.wants(name)]
             if not wanted:
                 its, given = ", ".join(application.cameras or ()), ", ".join(named)
@@ -48,7 +52,7 @@ def graph(
         named = [c for c in application.cameras or () if not set(c) & set("*?[")]
         return named or ["camera"]
 
-    with contextlib.redirect_stdout(sys.stderr):  # what the user's file prints is no document
+    with contextlib.redirect_stdout(sys.stderr):  # keep the user's prints out of the output
         loaded = [load_application(address) for address in dict.fromkeys(applications)]
         pairs = [(application, name) for application in loaded for name in cameras_of(application)]
         plan = compile_applications(pairs, ModelRegistry().resolve)

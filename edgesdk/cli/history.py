@@ -1,4 +1,4 @@
-"""Implements ``edgesdk query`` and ``why``: questions about stored results and recordings."""
+"""``edgesdk query`` and ``edgesdk why``: SQL over stored results, and missed-object diagnosis."""
 
 from __future__ import annotations
 
@@ -24,17 +24,24 @@ if TYPE_CHECKING:
     from edgesdk.history.why import Finding
 
 
-# Trackers need the frames before the one that is asked about.
+# Trackers need the frames that precede the requested one.
 _BEFORE_NS, _AFTER_NS = 20_000_000_000, 1_000_000_000
-# What is so near in time is at the same place.
+# Within this time, an object is assumed not to have moved.
 _APART_NS = 300_000_000
 
 
 def query(
-    sql: Annotated[str, typer.Argument(metavar="SQL", help="One SELECT; applications are tables.")],
+    sql: Annotated[
+        str,
+        typer.Argument(metavar="SQL", help="One SELECT statement. Each application is a table."),
+    ],
     results: Annotated[
         list[Path] | None,
-        typer.Option("--results", metavar="FILE", help="Ask these results.jsonl, not the history."),
+        typer.Option(
+            "--results",
+            metavar="FILE",
+            help="Query this results file instead of the history. Repeatable.",
+        ),
     ] = None,
     history: HistoryFolder = None,
     config: ConfigFile = None,
@@ -43,13 +50,20 @@ def query(
     peer: Peers = None,
     then: Annotated[
         str | None,
-        typer.Option("--then", metavar="SQL", help="A SELECT over the nodes' answers, FROM rows."),
+        typer.Option(
+            "--then",
+            metavar="SQL",
+            help="With --cluster: a SELECT that combines the nodes' results, FROM rows.",
+        ),
     ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print a JSON line for each row.")
-    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON line per row.")] = False,
 ) -> None:
-    """Answer a question about stored results, in SQL."""
+    """Query stored results with SQL.
+
+    \b
+    Example:
+      edgesdk query "SELECT count(*) FROM people" --results results.jsonl
+    """
     from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import Archive
     from edgesdk.history.node_history import history_root
@@ -66,8 +80,8 @@ def query(
         answer = ResultTables(files).query(sql)
     _print_rows(answer, as_json)
     if missing:
-        # Not raised: with --json its document would be taken for a row.
-        print(f"error: the answer is partial; it lacks {', '.join(missing)}", file=sys.stderr)
+        # Not raised, because with --json the error document would be read as a row.
+        print(f"error: the result is partial; it lacks {', '.join(missing)}", file=sys.stderr)
         raise typer.Exit(HistoryError.exit_code)
 
 
@@ -91,8 +105,7 @@ def _print_rows(answer: QueryResult, as_json: bool) -> None:
 
 
 def _of_cluster(sql: str, then: str | None, nodes: ClusterNodes) -> tuple[QueryResult, list[str]]:
-    """Asks each node of its own results; returns the combined answer, and the nodes that are
-    missing from it."""
+    """Queries each node's results. Returns the combined result and the nodes missing from it."""
     from edgesdk.history.query import MOST_ROWS, QueryResult, combined, lacks_results
 
     answers, failures = nodes.ask("history.query", {"sql": sql})
@@ -106,26 +119,48 @@ def _of_cluster(sql: str, then: str | None, nodes: ClusterNodes) -> tuple[QueryR
     found = {node: QueryResult(**answer) for node, answer in answers.items()}
     for node, answer in found.items():
         if len(answer.rows) == MOST_ROWS:
-            advice = "let the query count or sum up"
-            print(f"{node}: only the first {MOST_ROWS} rows are here; {advice}", file=sys.stderr)
+            advice = "aggregate in the query to get a complete result"
+            print(
+                f"{node}: only the first {MOST_ROWS} rows were returned; {advice}", file=sys.stderr
+            )
     return combined(found, then) if then else combined(found), missing
 
 
 def why(
-    camera: Annotated[str, typer.Argument(metavar="CAMERA")],
-    moment: Annotated[str, typer.Argument(metavar="TIME", help='Such as "2026-12-17 15:26:05".')],
-    at: Annotated[str, typer.Option("--at", metavar="X,Y", help="Where the thing is: 0,0 to 1,1.")],
+    camera: Annotated[str, typer.Argument(metavar="CAMERA", help="Camera name.")],
+    moment: Annotated[
+        str,
+        typer.Argument(metavar="TIME", help='Time of the frame, such as "2026-12-17 15:26:05".'),
+    ],
+    at: Annotated[
+        str,
+        typer.Option(
+            "--at", metavar="X,Y", help="Position of the object, from 0,0 (top left) to 1,1."
+        ),
+    ],
     label: Annotated[
-        str, typer.Option("--label", metavar="NAME", help="What it is, where several are there.")
+        str,
+        typer.Option(
+            "--label", metavar="NAME", help="Class of the object, if several objects overlap."
+        ),
     ] = "",
     apps: Annotated[
         list[str] | None,
-        typer.Option("--app", metavar="APP", help="FILE.py:NAME; default: those of the node."),
+        typer.Option(
+            "--app",
+            metavar="APP",
+            help="Application as FILE.py:NAME. Repeatable. Default: the node's applications.",
+        ),
     ] = None,
     history: HistoryFolder = None,
     config: ConfigFile = None,
 ) -> None:
-    """Say which operator lost what you see in a recorded picture."""
+    """Find the operator that missed an object in a recorded frame.
+
+    \b
+    Example:
+      edgesdk why door "2026-12-17 15:26:05" --at 0.4,0.7
+    """
     from edgesdk.cli.past import open_span
     from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import parse_moment
@@ -138,23 +173,24 @@ def why(
     for name in apps or kept_applications(settings):
         frame, findings = _explained(archive, name, camera, when, place, label)
         shown = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
-        print(f"{name.rpartition(':')[2]}, the picture of {shown.isoformat(' ', 'milliseconds')}:")
+        print(f"{name.rpartition(':')[2]}, frame at {shown.isoformat(' ', 'milliseconds')}:")
         for finding in findings:
             print(f"  {_VERBS[finding.kept]}  {finding.operator} ({finding.where}): {finding.why}")
         if not findings:
-            print("  it has no detector, so that nothing can be followed")
+            print("  the application has no detector, so there is nothing to trace")
         elif findings[-1].kept:
-            print("  nothing was lost: the application's results have it")
+            print("  nothing was lost: the object is in the application's results")
 
 
-_VERBS = {True: "has it ", False: "lost it", None: "or lost"}
+_VERBS = {True: "kept   ", False: "lost   ", None: "unclear"}
 
 
 def _explained(
     archive: Archive, name: str, camera: str, when: int, place: tuple[float, float], label: str
 ) -> tuple[FrameInfo, list[Finding]]:
-    """Runs the application *name* up to *when*, what was not computed live included, and follows
-    what is at *place*."""
+    """Runs the application *name* up to *when*, including frames that were not processed live, and
+    traces the object at *place*.
+    """
     from edgesdk.capture.recorder import hour_folder
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.cli.past import Span, run_over
@@ -181,17 +217,20 @@ def _explained(
     samples = next((p for p in plan.operators if p.kind == "sample"), None)
     apart = abs(asked - frame.info.capture_utc_ns)
     if lost is not None and samples is not None and apart > _APART_NS:
-        # Nobody looked at the very picture that is meant: would the application have kept it there?
+        # Sampling skipped the requested frame. Check whether the object survives in that frame.
         meant, every = look(application.at_rate(1000), asked, asked + 1)
         there = explain(every, meant, place, label)
         if there and all(finding.kept for finding in there):
-            why = f"it left this picture out; {apart / 1e9:.1f} s away it is not there any more"
+            why = (
+                f"it skipped this frame, and the object is gone in the frame {apart / 1e9:.1f} s "
+                "away"
+            )
             return meant.info, [Finding(samples.name, samples.location, False, why)]
     if lost is None and findings:
         hour = hour_folder(archive.root / camera, frame.info.capture_utc_ns)
         end = live_end(hour, application.name, (frame.info.incarnation, frame.info.sequence))
         if end is not None and end[0] != "ok":
-            why = f"live this picture was {end[0]} ({end[1] or 'after its deadline'})"
+            why = f"in the live run, this frame was {end[0]} ({end[1] or 'after its deadline'})"
             findings.append(Finding("the node", application.name, False, why))
     return frame.info, findings
 

@@ -11,16 +11,16 @@ from types import FrameType, TracebackType
 from typing import Any
 
 _START_CANCEL_S = 1.0
-_SHOW_CURSOR = b"\x1b[?25h"  # which a live table hides
+_SHOW_CURSOR = b"\x1b[?25h"  # a live table hides the cursor
 
 
 class Interrupts:
-    """Sets :attr:`asked` at the first SIGINT or SIGTERM while entered; a second one ends the
-    process at once. Must be entered by the main thread.
+    """Context manager that sets :attr:`asked` on the first SIGINT or SIGTERM. A second signal exits
+    the process immediately. Enter it on the main thread.
 
-    ``left_behind``: a thread hangs in a library and was given up, so that the process must be ended
-    without waiting for it. :attr:`hung_up` is set at each SIGHUP, once :meth:`heed_hangups` was
-    called; before, and for others, it ends the process as ever.
+    ``left_behind`` is true if a thread is stuck in a library, so the process must exit without
+    joining it. After :meth:`heed_hangups`, each SIGHUP sets :attr:`hung_up`; until then, SIGHUP has
+    its default effect.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Interrupts:
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self.asked.is_set():
-            # The capture workers see our end, and remove their rings.
+            # The capture workers detect our exit and remove their own rings.
             clear_shared_memory()
             if sys.stderr.isatty():
                 os.write(sys.stderr.fileno(), _SHOW_CURSOR)
@@ -60,22 +60,22 @@ class Interrupts:
 
 
 def clear_shared_memory() -> None:
-    """Removes the names of a node that ends without closing what it opened."""
-    # Not imported here: what hangs may be the import itself.
+    """Unlinks the shared memory of a node that exits without closing it."""
+    # Do not import it here: an import may be the call that hangs.
     leftovers = sys.modules.get("edgesdk.runtime.shm_cleanup")
     if leftovers is not None and hasattr(leftovers, "remove_own"):
         leftovers.remove_own()
 
 
 interrupts = Interrupts()
-"""The signals of this process; commands that run until they are stopped are entered with it."""
+"""The process's signal state, entered by commands that run until they are stopped."""
 
 
 def in_background(work: Callable[[], object]) -> bool:
-    """Does *work* in a thread, so that a signal ends even what hangs in a library.
+    """Runs *work* in a thread, so that a signal can interrupt even a call that hangs in a library.
 
-    False if a signal came; raises what *work* raised otherwise. Work that does not heed the signal
-    is left behind (see :class:`~edgesdk.cli.interrupts.Interrupts`).
+    Returns False if a signal arrived, and otherwise re-raises any exception from *work*. Work that
+    ignores the signal is abandoned (see :class:`~edgesdk.cli.interrupts.Interrupts`).
     """
     failures: list[BaseException] = []
 

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk ladder``: measures how an application could be less exact on a camera."""
+"""``edgesdk ladder``: measures the accuracy and cost of cheaper detector settings on a camera."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ if TYPE_CHECKING:
 
 
 class LadderDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``ladder --json`` prints; *ladders* are by the id of the operator that each is
-    for."""
+    """The output of ``ladder --json``. *ladders* is keyed by operator id."""
 
     schema: Literal[1] = 1
     command: Literal["ladder"] = "ladder"
@@ -31,27 +30,40 @@ class LadderDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def ladder(
-    application: Annotated[str, typer.Argument(metavar="APP", help="FILE.py:NAME.")],
+    application: Annotated[str, typer.Argument(metavar="APP", help="Application as FILE.py:NAME.")],
     camera: Annotated[
-        str, typer.Option("--camera", metavar="NAME", help="A recorded camera, or NAME=URI.")
+        str, typer.Option("--camera", metavar="NAME", help="A camera with recordings, or NAME=URI.")
     ],
     since: Annotated[
-        str, typer.Option("--from", metavar="TIME", help='Since when: "7d", or a date and time.')
+        str,
+        typer.Option(
+            "--from",
+            metavar="TIME",
+            help="Use recordings since this time, such as 7d or a date and time.",
+        ),
     ] = "1d",
     until: Until = None,
     pictures: Annotated[
-        int, typer.Option("--pictures", metavar="N", help="Pictures to compare at most.")
+        int, typer.Option("--pictures", metavar="N", help="Maximum number of frames to compare.")
     ] = 600,
     history: HistoryFolder = None,
     config: ConfigFile = None,
     full: Annotated[
-        bool, typer.Option("--full", help="Try all models, whatever other cameras have taught.")
+        bool,
+        typer.Option(
+            "--full", help="Try all models instead of reusing the results of other cameras."
+        ),
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Measure how much cheaper ways to detect miss on a camera, and how much time they save.
+    """Measure the accuracy and cost of cheaper detector settings.
 
-    A node whose application says accuracy=0.8 then gives less exact results instead of none.
+    The result is a ladder: a list of settings (rungs) from the most accurate to the cheapest. Under
+    load, an application with accuracy=0.8 then steps down the ladder instead of dropping frames.
+
+    \b
+    Example:
+      edgesdk ladder people.py:people --camera yard=yard.mp4
     """
     from edgesdk.capture import Kind, parse_source
     from edgesdk.cli.display import progress_display
@@ -69,17 +81,17 @@ def ladder(
 
     if pictures < 1:
         raise UsageError(f"--pictures is {pictures}; expected a number above 0")
-    os.nice(10)  # live cameras come first; threads that come later inherit it
+    os.nice(10)  # Live cameras have priority. Threads started later inherit this.
     settings = run_settings(config)
     check_ladders(state_directory(settings.node))  # before minutes of measuring
-    # Of the file only the machine counts here: its cameras, applications and sinks stay out of it.
+    # Use only [node]; the file's cameras, applications and sinks must not run.
     machine = type(settings)(node=settings.node)
     name, film, _ = camera.partition("=")
     span = parse_span(since, until)
     archive = None if film else Archive(history_root(settings, history))
     uris = named_cameras([camera]) if film else {}
     if film and parse_source(uris[name]).kind is Kind.FILE and "pace=" not in uris[name]:
-        uris[name] += "&pace=fast" if "?" in uris[name] else "?pace=fast"  # no picture is lost
+        uris[name] += "&pace=fast" if "?" in uris[name] else "?pace=fast"  # process every frame
 
     @contextmanager
     def open_node(compared: Application[Any]) -> Iterator[Node]:
@@ -107,7 +119,7 @@ def _show(camera: str, found: Ladder) -> None:
     from rich.table import Table
 
     table = Table(box=None, header_style="bold", pad_edge=False)
-    for column in ("rung", "accuracy", "ms a frame", "frames", "model"):
+    for column in ("rung", "accuracy", "ms/frame", "frames", "model"):
         table.add_column(column, justify="left" if column == "model" else "right")
     for number, rung in enumerate(found.rungs):
         table.add_row(
@@ -118,6 +130,6 @@ def _show(camera: str, found: Ladder) -> None:
             rung.model,
         )
     console = Console(highlight=False, soft_wrap=True)
-    learnt = f", which confirm what {found.learnt_from} has taught" if found.learnt_from else ""
-    console.print(f"{camera}: {found.things} things in {found.pictures} pictures{learnt}")
+    learnt = f", confirming the ladder of {found.learnt_from}" if found.learnt_from else ""
+    console.print(f"{camera}: {found.things} objects in {found.pictures} frames{learnt}")
     console.print(table)

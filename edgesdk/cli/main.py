@@ -1,9 +1,9 @@
-"""Runs the ``edgesdk`` command: finds the subcommand, and reports its errors in one way.
+"""The ``edgesdk`` command: dispatches to a subcommand and reports errors uniformly.
 
-Subcommands are imported when they are called, so that ``edgesdk --help`` loads neither OpenCV nor
-a runtime. Whatever goes wrong on purpose is an EdgeError: one line on standard error, its exit
-code, and with ``--json`` an error document on standard output. Nobody sees a traceback, unless
-``EDGESDK_DEBUG`` is set.
+Subcommands are imported on demand, so ``edgesdk --help`` loads neither OpenCV nor an inference
+runtime. Every expected failure is an EdgeError. It is printed as one line on standard error, sets
+the exit code and, with ``--json``, adds an error document on standard output. Tracebacks are shown
+only if ``EDGESDK_DEBUG`` is set.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Collection
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from edgesdk import __version__
 from edgesdk.cli.interrupts import clear_shared_memory, interrupts
@@ -25,33 +26,45 @@ from edgesdk.log import log_to_stderr
 from edgesdk.redaction import redact
 
 COMMANDS = {
-    "demo": ("demo:demo", "Watch four cameras share the work of a spike."),
-    "run": ("run:run", "Run applications on cameras."),
-    "serve": ("serve:serve", "Detect for Frigate and others, with all boxes."),
-    "join": ("serve:join", "Join the pool of another machine."),
-    "top": ("top:app", "Show live what the boxes do, and what is missing."),
-    "invite": ("serve:invite", "Print a token with which a box joins."),
+    "demo": ("demo:demo", "Run a four-node demo cluster on this machine."),
+    "doctor": ("doctor:app", "Check this machine, a camera or a cluster."),
+    "serve": ("serve:serve", "Run a detector pool for Frigate and other NVRs."),
+    "join": ("serve:join", "Add this machine to a detector pool."),
+    "invite": ("serve:invite", "Print a token that lets another machine join the pool."),
+    "top": ("top:app", "Show the live status of a pool or cluster."),
+    "run": ("run:run", "Run applications on cameras, video files or recordings."),
     "agent": ("agent:agent", "Run a node from a configuration file."),
-    "query": ("history:query", "Answer a question about stored results, in SQL."),
-    "why": ("history:why", "Say which operator lost a thing in a picture."),
-    "forget": ("forget:forget", "Delete a camera's recordings of a time span."),
-    "ladder": ("ladder:ladder", "Measure what less exact ways to detect save."),
-    "models": ("models:app", "List, pull, add, show and verify models."),
-    "graph": ("graph:graph", "Show an application's graph, and what is shared."),
-    "cluster": ("cluster:app", "Make a cluster, add and remove nodes, watch it."),
-    "plan": ("plan:plan", "Plan which machine runs which stream, cheaply."),
-    "manage": ("manage:manage", "Carry out a plan: start machines, migrate, scale."),
-    "portal": ("portal:portal", "Serve a website: cameras on a map, jobs, results."),
-    "profile": ("profile:profile", "Measure what applications need."),
-    "doctor": ("doctor:app", "Check what works on this machine."),
-    "sim": ("sim:sim", "Simulate a cluster of cameras."),
-    "bench": ("bench:bench", "Measure models on this machine's devices."),
+    "graph": ("graph:graph", "Show the operator graph of applications."),
+    "query": ("history:query", "Query stored results with SQL."),
+    "why": ("history:why", "Find the operator that missed an object in a frame."),
+    "forget": ("forget:forget", "Delete a camera's recordings in a time range."),
+    "models": ("models:app", "List, download, add, verify and evaluate models."),
+    "bench": ("bench:bench", "Benchmark models on this machine's devices."),
+    "ladder": ("ladder:ladder", "Measure accuracy and cost of cheaper detector settings."),
+    "cluster": ("cluster:app", "Create a cluster, add and remove nodes, show status."),
+    "sim": ("sim:sim", "Simulate a cluster in virtual time."),
+    "profile": ("profile:profile", "Measure the resource usage of applications."),
+    "plan": ("plan:plan", "Assign streams to machines at the lowest cost."),
+    "manage": ("manage:manage", "Apply a plan: start machines, migrate and scale."),
+    "portal": ("portal:portal", "Serve a website for running jobs on many cameras."),
 }
+"""Each command's ``module:attribute`` in this package, and its one-line summary."""
 
-# A signal is their normal end: from the first moment it only asks them to stop.
+GROUPS = {
+    "Getting started": ("demo", "doctor"),
+    "Detector pool": ("serve", "join", "invite", "top"),
+    "Applications": ("run", "agent", "graph"),
+    "Recordings": ("query", "why", "forget"),
+    "Models": ("models", "bench", "ladder"),
+    "Cluster": ("cluster", "sim"),
+    "Fleets": ("profile", "plan", "manage", "portal"),
+}
+"""The headings under which ``edgesdk --help`` lists the commands."""
+
+# These commands normally end on a signal, so the handlers are installed before anything else.
 _RUN_UNTIL_STOPPED = ("demo", "run", "agent", "serve", "join", "manage", "portal")
 
-# What pydantic, through typer, says of a wrong value.
+# Plainer wording for the validation messages that typer takes from pydantic.
 _PLAINLY = {
     "Input should": "it should",
     "greater than or equal to": "at least",
@@ -59,6 +72,16 @@ _PLAINLY = {
     "a valid integer": "a whole number",
     "a valid number": "a number",
 }
+
+
+class _GroupedCommands(TyperGroup):
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, COMMANDS))
+        formatter.write("\nCommands:")
+        for heading, names in GROUPS.items():
+            formatter.write(f"\n {heading}\n")
+            for name in names:
+                formatter.write(f"  {name:{width}}  {COMMANDS[name][1]}\n")
 
 
 def _version(wanted: bool) -> None:
@@ -72,13 +95,17 @@ def _root(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version.")
     ] = False,
 ) -> None:
-    """The cameras of a LAN as one compute cluster."""
+    """Distributed video analytics for a LAN.
+
+    Run "edgesdk COMMAND --help" for a command's options and examples.
+    """
 
 
 def command_line(called: Collection[str]) -> Any:
-    """Builds the click command; of subcommands not in *called* it has the help line only."""
+    """Builds the click command. Subcommands not in *called* are stubs with a summary only."""
     app = typer.Typer(
         name="edgesdk",
+        cls=_GroupedCommands,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,
@@ -91,11 +118,21 @@ def command_line(called: Collection[str]) -> Any:
     for name in COMMANDS.keys() & called:
         group.commands[name] = typer.main.get_command(subcommand(name))
         group.commands[name].name = name
+        _hide_argument_types(group.commands[name])
     return group
 
 
+def _hide_argument_types(command: Any) -> None:
+    """Omits the Python type, such as ``<list[str]>``, that typer prints after an argument."""
+    for parameter in command.params:
+        if parameter.param_type_name == "argument":
+            parameter.display_type_rich = lambda ctx: None
+    for child in getattr(command, "commands", {}).values():
+        _hide_argument_types(child)
+
+
 def subcommand(name: str) -> typer.Typer:
-    """Imports the subcommand *name*: a function, or an app of several."""
+    """Imports the subcommand *name*, which is a function or a Typer app."""
     module, _, attribute = COMMANDS[name][0].partition(":")
     found = getattr(importlib.import_module(f"edgesdk.cli.{module}"), attribute)
     if isinstance(found, typer.Typer):
@@ -106,7 +143,7 @@ def subcommand(name: str) -> typer.Typer:
 
 
 def _not_called() -> None:
-    raise AssertionError("a command that the line does not name was called")
+    raise AssertionError("a stub command was called")
 
 
 def main() -> None:
@@ -126,14 +163,14 @@ def main() -> None:
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
             sys.stderr.flush()
-        # Everything is written. A runtime or an operator that hangs in a thread of its own must
-        # not keep the process, nor crash it while the interpreter is taken down under it.
+        # Skip interpreter shutdown: a runtime or operator that hangs in its own thread could block
+        # the exit, or crash while the interpreter is finalised.
         os._exit(code)
     sys.exit(_end(words))
 
 
 def _end(words: list[str]) -> int:
-    """Runs the line and returns its exit code."""
+    """Runs the command line and returns its exit code."""
     completing = os.environ.get("COMP_WORDS", "") + os.environ.get("_TYPER_COMPLETE_ARGS", "")
     code = 1
     log_to_stderr(verbose=False)
@@ -166,7 +203,7 @@ def _print_no_more() -> None:
 
 
 def _report(error: Exception, words: list[str]) -> int:
-    """Says what went wrong, one mistake a line; returns the exit code."""
+    """Prints *error* and returns its exit code."""
     from edgesdk.records import error_document, print_line
 
     if os.environ.get("EDGESDK_DEBUG"):
@@ -179,7 +216,7 @@ def _report(error: Exception, words: list[str]) -> int:
     known = _as_edge_error(error, words)
     document = error_document(known)
     message = document.error.message
-    # A configuration tells all of its mistakes, one a line; any other message is one line.
+    # A ConfigError has one line per problem; any other message is folded into one line.
     lines = message.splitlines() if isinstance(known, ConfigError) else [message]
     for line in lines:
         print("error:", " ".join(line.split()), file=sys.stderr)
@@ -192,29 +229,30 @@ def _report(error: Exception, words: list[str]) -> int:
 def _as_edge_error(error: Exception, words: list[str]) -> EdgeError:
     if isinstance(error, EdgeError):
         return error
-    # click's own exceptions: typer brings a click of its own, so their classes have two homes.
+    # Typer vendors click, so click's exceptions cannot be recognised by class.
     if callable(getattr(error, "format_message", None)):
         return UsageError(_misuse(error, words))
     if isinstance(error, OSError):
         if error.errno in (errno.EROFS, errno.EACCES, errno.ENOSPC) and error.filename:
             return EdgeError(
                 f"{error.filename}: {str(error.strerror).lower()}; make it writable, or set "
-                "XDG_STATE_HOME and XDG_CACHE_HOME to folders that are"
+                "XDG_STATE_HOME and XDG_CACHE_HOME to writable directories"
             )
         return EdgeError(str(error))
     return EdgeError(
-        f"{type(error).__name__}: {error} (a bug in edgesdk: EDGESDK_DEBUG=1 shows where)"
+        f"{type(error).__name__}: {error} (this is a bug in edgesdk; set EDGESDK_DEBUG=1 for a "
+        "traceback)"
     )
 
 
 def _misuse(error: Any, words: list[str]) -> str:
-    """Says what was typed wrong: which value, what there is instead, or where to read more."""
+    """Formats a usage error with the invalid value, the valid choices or a pointer to --help."""
     context: Any = getattr(error, "ctx", None)
     said = str(error.format_message())
     if said.startswith("No such command"):
         within = context is not None and context.parent is not None  # as in "models shw"
         there = context.command.list_commands(context) if within else COMMANDS
-        return f"{said} There are: {', '.join(there)}."
+        return f"{said} Available commands: {', '.join(there)}."
     for option in getattr(getattr(error, "param", None), "opts", ()):
         for word, after in zip(words, [*words[1:], ""], strict=True):
             if word == option or word.startswith(f"{option}="):

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk manage``: carries a plan out on machines, and keeps them as planned."""
+"""``edgesdk manage``: applies a plan to a fleet, then monitors, migrates and scales it."""
 
 from __future__ import annotations
 
@@ -55,65 +55,83 @@ __all__ = ["managed_streams"]
 _PROVIDERS = ("local", "cluster", "cloud")
 _TROUBLED_S = 2.0
 _END_S = 1.7
-_BEYOND_S = 1800.0  # the given duration, a rented machine lasts if nobody gives it back
-# A run of a given duration gives up after so many machines, or seconds without any at work.
+_BEYOND_S = 1800.0  # an unterminated instance shuts down this long after --duration
+# With --duration, give up after this many lost machines or seconds without a running stream.
 _TRIED, _NEVER_S, _NONE_S = 3, 1500.0, 60.0
 
 
 def manage(
-    file: Annotated[Path, Argument(metavar="FILE", help="A plan file whose streams name apps.")],
+    file: Annotated[
+        Path,
+        Argument(metavar="FILE", help="Plan file whose streams have an application and cameras."),
+    ],
     provider: Annotated[
-        str, Option(metavar="NAME", help="Where machines come from: local, cluster or cloud.")
+        str, Option(metavar="NAME", help="Source of the machines: local, cluster or cloud.")
     ] = "local",
     apply: Annotated[
         bool,
-        Option("--apply", help="Carry the plan out; without it, only show what would be done."),
+        Option("--apply", help="Apply the plan. Without this option, it is a dry run."),
     ] = False,
     budget: Annotated[
-        float | None, Option(metavar="USD", help="Spend at most this in total.")
+        float | None, Option(metavar="USD", help="Total spending limit in US dollars.")
     ] = None,
-    period: Annotated[float, duration_option(help="Time between checks of the fleet.")] = 10.0,
+    period: Annotated[float, duration_option(help="Seconds between checks of the fleet.")] = 10.0,
     duration: Annotated[
         float | None,
-        duration_option(help="End this long after the first stream runs; give back machines."),
+        duration_option(
+            help="Exit this long after the first stream starts, and terminate the instances."
+        ),
     ] = None,
     folder: Annotated[
-        Path, Option(metavar="DIR", help="Folder for local agents and bundles.")
+        Path, Option(metavar="DIR", help="Directory for results, bundles and local agents.")
     ] = Path("edgesdk-managed"),
     bundle: Bundle = None,
     peer: Peers = None,
     node: Annotated[
-        list[str] | None, Option(metavar="NAME=TYPE", help="With cluster: a node's machine type.")
+        list[str] | None,
+        Option(
+            metavar="NAME=TYPE", help="Cluster provider: the machine type of a node. Repeatable."
+        ),
     ] = None,
     cluster_dir: Annotated[
         Path | None,
         Option(
-            "--cluster-dir", metavar="DIR", help="With cloud: the folder that `cluster init` made."
+            "--cluster-dir",
+            metavar="DIR",
+            help="Cloud provider: the directory created by cluster init.",
         ),
     ] = None,
     driver: Driver = "ec2",
     region: Region = None,
     image: Image = None,
     wheel: WheelAddress = None,
-    seconds: Annotated[float, duration_option(help="How long to plan at most.")] = 5.0,
+    seconds: Annotated[float, duration_option(help="Time limit for planning, in seconds.")] = 5.0,
     as_json: Json = False,
 ) -> None:
-    """Carry a plan out on machines, watch them, migrate, scale. A dry run without --apply.
+    """Apply a plan: start machines, then monitor, migrate and scale.
 
-    The keys of a cloud are read from EDGESDK_CLOUD_KEY and EDGESDK_CLOUD_SECRET.
+    Without --apply, this is a dry run. Cloud credentials are read from EDGESDK_CLOUD_KEY and
+    EDGESDK_CLOUD_SECRET.
+
+    \b
+    Example:
+      edgesdk manage fleet.toml
+      edgesdk manage fleet.toml --apply --provider local
     """
     if provider not in _PROVIDERS:
         raise UsageError(f"--provider {provider!r}: expected one of {', '.join(_PROVIDERS)}")
     if not period > 0:
         raise UsageError(f"--period is {period:g}; expected seconds above 0")
     problem, given = problem_and_input(file)
-    if duration == 0:  # to give back what an earlier run rented, whatever has become of programs
+    if duration == 0:  # Only terminate an earlier run's instances, even if its programs are gone.
         streams, found = [], Plan((), 0, 0, "feasible")
     else:
         streams = managed_streams(given, file)
         found = solve(problem, clock=time.monotonic, seconds=seconds)
     if apply and budget is None and any(m.microusd for m in problem.machines):
-        raise UsageError("--apply rents machines that cost money: set a limit with --budget USD")
+        raise UsageError(
+            "--apply launches instances that cost money: set a limit with --budget USD"
+        )
     document = ManageDocument(
         applied=apply,
         provider=provider,
@@ -152,20 +170,20 @@ def manage(
             )
             began = time.monotonic()
             gives_back = source.spends and duration is not None
-            if gives_back:  # so what comes of a request for a machine has to be waited for
+            if gives_back:  # pending launch requests must finish, or instances would leak
                 try:
                     _keep(live, found, period, duration)
                 finally:
                     _give_back(source, account)
             else:
-                # A machine that does not answer must not keep the manager from ending.
+                # An unresponsive machine must not block the exit.
                 in_background(lambda: _keep(live, found, period, duration))
             document = msgspec.structs.replace(
                 _finished(document, live, time.monotonic() - began),
                 released=gives_back or not source.spends,
             )
         if document.released and isinstance(account, Account):
-            account.begin((), ended_with_it=False)  # nothing costs any more
+            account.begin((), ended_with_it=False)  # nothing is billed any more
         _tell(_summary(document))
     if as_json:
         print_line(document)
@@ -186,17 +204,18 @@ def _planned_cameras(found: Plan, streams: list[ManagedStream]) -> dict[str, str
 
 def _show_dry_run(found: Plan, document: ManageDocument) -> None:
     kinds = ", ".join(f"{count} x {kind}" for kind, count in document.machines.items())
-    cost = f"${found.usd_per_hour:.3f} an hour"
+    cost = f"${found.usd_per_hour:.3f} per hour"
     print(f"dry run: would use {kinds} of {document.provider}, {cost}")
     for machine in found.machines:
         held = sorted(camera for camera, id_ in document.where.items() if id_ == machine.id)
         print(f"  {machine.id}: {', '.join(held)}")
-    print("run it again with --apply to do it")
+    print("run again with --apply to apply the plan")
 
 
 def _keep(live: FleetController, found: Plan, period: float, duration: float | None) -> None:
-    """Carries *found* out and looks after it until a signal, or for *duration* seconds from the
-    moment at which the first stream runs."""
+    """Applies *found* and manages the fleet until a signal, or for *duration* seconds after the
+    first stream starts.
+    """
     if duration == 0:
         return
     live.carry_out(found, time.monotonic())
@@ -211,8 +230,8 @@ def _keep(live: FleetController, found: Plan, period: float, duration: float | N
             live.budget.keep()
         if live.settled and not settled:
             settled = True
-            _tell(f"all {len(live.streams)} streams have their machine")
-        # Until all run there is something new every moment.
+            _tell(f"all {len(live.streams)} streams are assigned to a machine")
+        # Poll faster while streams are starting.
         pause = period if settled else min(period, 0.5)
         if live.troubled or not live.settled:
             pause = min(pause, _TROUBLED_S)
@@ -221,20 +240,21 @@ def _keep(live: FleetController, found: Plan, period: float, duration: float | N
 
 
 def _give_up(live: FleetController, seconds: float) -> None:
-    """Raises ProviderError where no machine has taken a stream in so many *seconds*, and the next
-    would not either."""
+    """Raises ProviderError if no stream has started after *seconds* and a retry is unlikely to
+    help.
+    """
     most = _NEVER_S if live.machines else _NONE_S
     if len(live.losses) >= _TRIED or seconds > most:
         raise ProviderError(f"no machine took a stream within {seconds:.0f} s: {live.trouble}")
 
 
 def _give_back(source: Provider, account: Budget) -> None:
-    """Gives all machines back, however often that takes; a second signal ends it."""
+    """Terminates all machines, retrying until it succeeds or a second signal arrives."""
     given: set[str] = set()
     while True:
         left, trouble = set[str](), ""
         try:
-            left = source.hosts().keys() - given  # one that has turned itself off has a disk
+            left = source.hosts().keys() - given  # a stopped instance still has a billed disk
         except ProviderError as error:
             trouble = str(error)
         for machine in sorted(left):
@@ -245,10 +265,10 @@ def _give_back(source: Provider, account: Budget) -> None:
                 continue
             given.add(machine)
             account.returned(machine, time.monotonic())
-            _tell(f"gave {machine} back")
+            _tell(f"terminated {machine}")
         if not trouble:
             return
-        _tell(f"{trouble}; the machines still cost money: trying again")
+        _tell(f"{trouble}; the instances are still running and billed: retrying")
         time.sleep(_TROUBLED_S)  # between two tries at a cloud that is down
 
 
@@ -291,8 +311,8 @@ def _summary(done: ManageDocument) -> str:
     ]
     words += [f"{len(done.losses)} machines lost"] if done.losses else []
     for name, rate in done.programs.items():
-        causes = ((rate.short_of_machine, "machine"), (rate.short_outside, "causes outside"))
-        short = [f"{count} short for {cause}" for count, cause in causes if count]
+        causes = ((rate.short_of_machine, "capacity"), (rate.short_outside, "external causes"))
+        short = [f"{count} limited by {cause}" for count, cause in causes if count]
         words.append(f"{name} at {rate.eta:.1%} of its rate{''.join(f' ({s})' for s in short)}")
     words += [f"${done.spent_usd:.3f} due"] if done.spent_usd else []
     return "; ".join(words)
@@ -303,13 +323,16 @@ def _tell(words: str) -> None:
 
 
 def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
-    """Returns each camera of each class in *given*, which *file* has; paths in it are relative to
-    its folder. Raises UsageError where a class names no application or no cameras."""
+    """Returns one stream per camera of each class in *given*, which was read from *file*. Paths are
+    relative to the file's directory.
+
+    Raises UsageError if a class has no application or no cameras.
+    """
     found = []
     for name, entry in given.streams.items():
         if not entry.app or not entry.cameras:
             raise UsageError(
-                f"{file}: [streams.{name}] cannot be carried out without an application and "
+                f"{file}: [streams.{name}] cannot be applied without an application and "
                 'cameras: add app = "FILE.py:NAME" and cameras = { name = URI }'
             )
         path, _, attribute = entry.app.rpartition(":")
@@ -338,25 +361,26 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
 def _with_results(
     source: Provider, operator: Credentials, folder: Path, jobs: list[str]
 ) -> Iterator[tuple[Provider, Ask]]:
-    """Fetches the results of *jobs* from the machines of *source* into *folder* meanwhile, and
-    gives what asks them; closes *source* within the two seconds that a signal leaves."""
+    """Collects the results of *jobs* from the machines of *source* into *folder*, and yields the
+    provider and a request function. Closes *source* within two seconds of a signal.
+    """
     asked_at: list[float] = []
 
     def note_signal() -> None:
         interrupts.asked.wait()
         asked_at.append(time.monotonic())
 
-    # Of the two seconds that the end may take, one that does not answer took some.
+    # An unresponsive machine may already have used part of the two seconds.
     threading.Thread(target=note_signal, daemon=True).start()
 
     def ask(address: tuple[str, int], verb: str, body: Any) -> Any:
-        # Models are loaded before an assignment is taken; a status is there or not.
+        # An assignment loads models before it returns; a status request is immediate.
         seconds = {"assign": 30.0, "status": 3.0}.get(verb, 6.0)
         return request(operator, address, verb, body, timeout=seconds)
 
     file = folder / "results.jsonl"
     with closing(ResultFile(file)) as results:
-        _tell(f"results come to {file}")
+        _tell(f"writing results to {file}")
         fetching = ResultProvider(source, ask, jobs, results.keep)
         try:
             yield fetching, ask

@@ -1,4 +1,4 @@
-"""Draws tables of a cluster's members, for ``cluster status``, ``top`` and the demo."""
+"""Tables of a cluster's nodes and links, for ``cluster status``, ``top`` and the demo."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from edgesdk.cluster.status import LinkStatus, MemberStatus, SilentMember
 __all__ = ["links_table", "load_bar", "members_table", "share"]
 
 _BAR, _SHORT_BAR = 8, 4
-# With less, a terminal would cut the last columns off.
+# Minimum terminal widths at which the last columns fit.
 _WIDE_ENOUGH, _WIDE = 100, 130
 
 
@@ -23,9 +23,9 @@ def members_table(
     *,
     notes: Mapping[str, str] | None = None,
 ) -> RenderableType:
-    """Draws a line for each member; *notes* are further words by node.
+    """Renders one row per node. *notes* is additional text by node name.
 
-    In a narrow terminal models and notes stand below the figures.
+    In a narrow terminal, models and notes are listed below the table.
     """
     return _Members(members, silent, notes or {})
 
@@ -54,7 +54,7 @@ class _Members:
         table = Table(box=None, header_style="bold", pad_edge=False)
         table.add_column("node", no_wrap=True)
         table.add_column("load", no_wrap=True)
-        for name in ("backlog", "kept", "offloaded", "received", "dropped", "goodput"):
+        for name in ("backlog", "local", "offloaded", "received", "dropped", "goodput"):
             table.add_column(name, justify="right", no_wrap=True)
         if not narrow:
             table.add_column("models")
@@ -86,7 +86,7 @@ class _Members:
 
 
 def links_table(members: Sequence[MemberStatus]) -> RenderableType:
-    """Draws a line for each peer of each member, with how well they reach each other."""
+    """Renders one row per connection between nodes, with its latency and state."""
     table = Table(box=None, header_style="bold", pad_edge=False)
     for name in ("from", "to", "address"):
         table.add_column(name, no_wrap=True)
@@ -105,7 +105,7 @@ def links_table(members: Sequence[MemberStatus]) -> RenderableType:
                 str(link.failed),
                 _state(link),
             )
-    return Group(table) if table.rows else Text("no connections between members", style="dim")
+    return Group(table) if table.rows else Text("no connections between nodes", style="dim")
 
 
 def _state(link: LinkStatus) -> Text:
@@ -117,14 +117,14 @@ def _state(link: LinkStatus) -> Text:
 
 
 def load_bar(part: float, width: int = _BAR) -> Text:
-    """Draws how busy something is, 0 to 1."""
+    """Renders a load from 0 to 1 as a bar."""
     full = round(width * min(1.0, part))
     style = "red" if part > 0.9 else "yellow" if part > 0.7 else "green"
     return Text.assemble(("█" * full, style), ("·" * (width - full), "dim"), f" {part:4.0%}")
 
 
 def share(value: float | None) -> Text:
-    """Draws what share went well, 0 to 1."""
+    """Renders a success ratio from 0 to 1 as a coloured percentage."""
     if value is None:
         return Text("-", style="dim")
     style = "green" if value >= 0.95 else "yellow" if value >= 0.8 else "red"

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk models``: lists, pulls, adds, chooses, verifies and removes models."""
+"""``edgesdk models``: lists, pulls, adds, chooses, verifies and removes models."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from edgesdk.models.verify import VerifyResult
 
 app = typer.Typer(
-    help="List, pull, add, choose, verify, evaluate, adapt and remove models.",
+    help="List, download, add, verify, evaluate and adapt models.\n\n\b\nExample:\n  edgesdk "
+    "models pull yolox-nano",
     no_args_is_help=True,
     add_completion=False,
     rich_markup_mode=None,
@@ -34,7 +35,7 @@ app = typer.Typer(
 
 Cache = Annotated[
     Path | None,
-    typer.Option(help="Where models are kept; default: $XDG_CACHE_HOME/edgesdk."),
+    typer.Option(metavar="DIR", help="Model cache. Default: $XDG_CACHE_HOME/edgesdk."),
 ]
 
 
@@ -45,14 +46,20 @@ def _names(incomplete: str) -> list[str]:
 Name = Annotated[
     str,
     typer.Argument(
-        help="A name, sha256:PREFIX, requirements, or a card's path.", autocompletion=_names
+        help="Model name, sha256:PREFIX, requirements, or the path of a model card.",
+        autocompletion=_names,
     ),
 ]
 
 
 @app.command("list")
 def list_(as_json: Json = False, cache: Cache = None) -> None:
-    """List the known models, and which of them are on this machine."""
+    """List the known models and whether they are installed.
+
+    \b
+    Example:
+      edgesdk models list
+    """
     registry = ModelRegistry(cache)
     rows = [_describe_entry(entry) for entry in registry.list()]
     if as_json:
@@ -62,7 +69,7 @@ def list_(as_json: Json = False, cache: Cache = None) -> None:
         return
     table = Table(box=box.SIMPLE)
     table.add_column("model", no_wrap=True, overflow="fold")
-    for column in ("task", "classes", "backends", "here", "licence"):
+    for column in ("task", "classes", "backends", "installed", "licence"):
         table.add_column(column)
     for row in rows:
         heads = (name for names in row["heads"].values() for name in names)
@@ -82,29 +89,33 @@ def list_(as_json: Json = False, cache: Cache = None) -> None:
 @app.command()
 def pull(
     names: Annotated[
-        list[str] | None, typer.Argument(help="Models to fetch.", autocompletion=_names)
+        list[str] | None, typer.Argument(help="Models to download.", autocompletion=_names)
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="All models of the catalogue.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="Download all models in the catalogue.")
+    ] = False,
     as_json: Json = False,
     cache: Cache = None,
 ) -> None:
-    """Download models from their publishers or packages, pinned by SHA-256.
+    """Download models and verify their SHA-256 checksums.
 
-    An interrupted download resumes. For an offline site, set EDGESDK_MODEL_MIRROR to a URL or a
-    folder that has the files.
+    Models come from their publishers or from packages. An interrupted download resumes. For an
+    offline site, set EDGESDK_MODEL_MIRROR to a URL or directory that has the files.
+
+    \b
+    Example:
+      edgesdk models pull yolox-nano
     """
     registry = ModelRegistry(cache)
     if bool(names) == every:
-        raise UsageError(
-            "name the models to pull, or say --all instead (edgesdk models list shows them)"
-        )
+        raise UsageError("name the models to pull, or use --all (edgesdk models list shows them)")
     if every:
         cards = [e.card for e in registry.list() if e.origin == "catalogue" and e.card]
     else:
         cards = [registry.resolve(name) for name in names or []]
     failures = []
     with progress_display(as_json) as tell:
-        # One host that cannot be reached must not withhold the models of the others.
+        # One unreachable host must not block the other downloads.
         for card in cards:
             try:
                 registry.pull([card], fetching(tell))
@@ -131,7 +142,14 @@ def add(
     as_json: Json = False,
     cache: Cache = None,
 ) -> None:
-    """Register a card, or write one for a model file, a URL or a Hugging Face model."""
+    """Add a model from a card, a file, a URL or Hugging Face.
+
+    For anything but a card, a model card is generated from the model file.
+
+    \b
+    Example:
+      edgesdk models add hardhat.onnx
+    """
     from edgesdk.models.card_draft import write_draft
     from edgesdk.models.importing import import_address, import_file, is_address
     from edgesdk.models.verify import check
@@ -156,25 +174,30 @@ def add(
     check(load_card(file))
     card = registry.add(file)
     document = _describe_whole("models add", card, "added")
-    check_it = [f"  to check there: {part}" for part in doubtful]
+    check_it = [f"  check in the card: {part}" for part in doubtful]
     answer(document, as_json, f"added {card.name} ({card.task}) from {card.path}", *check_it)
 
 
 @app.command()
 def choose(
     requirement: Annotated[
-        str, typer.Argument(help='As the application writes it: "detect, has class person".')
+        str,
+        typer.Argument(help='As written in the application, such as "detect, has class person".'),
     ],
     name: Annotated[
         str | None,
-        typer.Argument(help="The model to use; default: the best one.", autocompletion=_names),
+        typer.Argument(help="The model to use. Default: the best match.", autocompletion=_names),
     ] = None,
     as_json: Json = False,
     cache: Cache = None,
 ) -> None:
-    """Switch the model that a requirement resolves to.
+    """Choose the model that a requirement resolves to.
 
-    Applications use it from their next start. Values that the previous model stored are not reused.
+    Applications use it from their next start. Stored outputs of the previous model are not reused.
+
+    \b
+    Example:
+      edgesdk models choose "detect, has class person" yolox-nano
     """
     with progress_display(as_json) as tell:
         card = ModelRegistry(cache).choose(requirement, name, fetching(tell))
@@ -185,7 +208,12 @@ def choose(
 
 @app.command()
 def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
-    """Show everything about one model."""
+    """Show a model's card, files and supported devices.
+
+    \b
+    Example:
+      edgesdk models show yolox-nano
+    """
     registry = ModelRegistry(cache)
     card = registry.resolve(name)
     entry = next((e for e in registry.list() if e.name == card.name), None)
@@ -210,7 +238,11 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
     }
     for variant in card.variants:
         there = (
-            "here" if card.is_present(variant) else "to be pulled" if variant.source else "missing"
+            "installed"
+            if card.is_present(variant)
+            else "not pulled"
+            if variant.source
+            else "missing"
         )
         words = " or ".join(variant.backends) + (
             f", {variant.precision}" if variant.precision else ""
@@ -236,7 +268,7 @@ def _quality(card: ModelCard) -> str:
 
 
 def _ways(card: ModelCard) -> dict[str, str]:
-    """Returns for each device here which variant of *card* would run, or how to get one."""
+    """Returns, for each local device, the variant of *card* that would run or how to get one."""
     from edgesdk.inference import discover
 
     runs: dict[str, list[str]] = {}
@@ -250,7 +282,7 @@ def _ways(card: ModelCard) -> dict[str, str]:
         instead = getattr(entry.backend, "variant_from", "") or f"add a variant for {entry.name}"
         step = instead
         if mine:
-            step = f"{mine[0].file} is not here"
+            step = f"{mine[0].file} is not installed"
             step += f": edgesdk models pull {card.name}" if mine[0].source else ""
         try:
             devices = entry.backend.devices()
@@ -261,12 +293,12 @@ def _ways(card: ModelCard) -> dict[str, str]:
             where = device.chip(entry.name)
             judged = [(v, entry.backend.supports(card.model_file(v), device.name)) for v in here]
             fit = [f"{v.file} by {entry.name}" for v, support in judged if support]
-            # A runtime may have several devices that are the processor.
+            # A runtime may list the CPU as several devices.
             runs[where] = list(dict.fromkeys([*runs.get(where, ()), *fit[:1]]))
             unfit = "; ".join(support.reason for _, support in judged if not support)
             if mine or where not in lacks:
                 lacks[where] = f"{unfit}: {instead}" if unfit else step
-    quickest = "the quickest of "
+    quickest = "the fastest of "
     return {
         where: quickest * (len(found) > 1) + ", ".join(found)
         if found
@@ -279,12 +311,19 @@ def _ways(card: ModelCard) -> dict[str, str]:
 def verify(
     name: Name,
     record: Annotated[
-        bool, typer.Option("--record", help="Keep these outputs as the card's golden ones.")
+        bool, typer.Option("--record", help="Save the outputs as the card's golden outputs.")
     ] = False,
     as_json: Json = False,
     cache: Cache = None,
 ) -> None:
-    """Run the golden input here, and compare with the card."""
+    """Check a model's outputs on every local device.
+
+    Runs the card's golden input and compares the outputs with its golden outputs.
+
+    \b
+    Example:
+      edgesdk models verify yolox-nano
+    """
     from edgesdk.models.verify import verify as run_golden
 
     card = ModelRegistry(cache).resolve(name)
@@ -307,11 +346,16 @@ def verify(
 
 @app.command()
 def remove(name: Name, as_json: Json = False, cache: Cache = None) -> None:
-    """Forget a model that was added; its files stay."""
+    """Unregister an added model without deleting its files.
+
+    \b
+    Example:
+      edgesdk models remove hardhat
+    """
     registry = ModelRegistry(cache)
     registry.remove(name)
     document = {"schema": 1, "command": "models remove", "name": name}
-    answer(document, as_json, f"removed {name}; its files stay")
+    answer(document, as_json, f"removed {name}; its files were not deleted")
 
 
 app.command("eval")(evaluate)
@@ -341,8 +385,8 @@ def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
     ran = [v for v in verdicts if v.outputs]
     if not ran:
         raise CardError(
-            f"{card.name} ran on no backend, so no outputs were recorded; edgesdk doctor says "
-            f"which backends work"
+            f"{card.name} ran on no backend, so no outputs were recorded; run edgesdk doctor to "
+            "check the backends"
         )
     golden = card.document.golden
     target = card.path.parent / (golden.outputs if golden else f"{card.name}.golden.json")
@@ -350,7 +394,7 @@ def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
         target.write_bytes(record_golden(ran[0]))
     except OSError as e:
         raise CardError(f"{target} cannot be written: {e.strerror}") from None
-    how = f'; the card takes it with: golden = {{ outputs = "{target.name}" }}'
+    how = f'; add it to the card with: golden = {{ outputs = "{target.name}" }}'
     print(f"wrote {target}{'' if golden else how}", file=sys.stderr)
 
 
@@ -387,7 +431,7 @@ def _describe(card: ModelCard, origin: str) -> dict[str, Any]:
 
 
 def _describe_entry(entry: RegisteredModel) -> dict[str, Any]:
-    """Returns the same of a model whose card may be unusable."""
+    """Like :func:`_describe`, for a model whose card may be invalid."""
     if entry.card is not None:
         return _describe(entry.card, entry.origin)
     empty: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk models eval``: measures a detector on labelled images."""
+"""``edgesdk models eval``: measures a detector's accuracy on labelled images."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ _PLOTTED_CLASSES = 8
 
 
 def evaluate(
-    model: Annotated[str, Argument(help="A name, requirements, or a card's path.")],
+    model: Annotated[str, Argument(help="Model name, requirements, or the path of a model card.")],
     dataset: Annotated[
         Path, Argument(help="A COCO .json file, a YOLO data.yaml, or the dataset's folder.")
     ],
     images: Annotated[
-        Path | None, Option(metavar="DIR", help="The image folder, if it is not found.")
+        Path | None,
+        Option(metavar="DIR", help="Image directory, if it is not found automatically."),
     ] = None,
     score: Annotated[
-        float | None, Option(help="The score threshold for recall; default: the card's.")
+        float | None,
+        Option(metavar="0..1", help="Score threshold for recall. Default: the card's."),
     ] = None,
     backend: Annotated[
-        list[str] | None, Option(metavar="NAME", help="Use only this backend; repeatable.")
+        list[str] | None, Option(metavar="NAME", help="Use only this backend. Repeatable.")
     ] = None,
     limit: Annotated[
         int | None, Option(min=1, metavar="N", help="Use only the first N images.")
@@ -47,12 +49,16 @@ def evaluate(
     ] = None,
     as_json: Json = False,
     cache: Annotated[
-        Path | None, Option(help="The model cache; default: $XDG_CACHE_HOME/edgesdk.")
+        Path | None, Option(metavar="DIR", help="Model cache. Default: $XDG_CACHE_HOME/edgesdk.")
     ] = None,
 ) -> None:
     """Measure a detector's mAP, recall and speed on labelled images.
 
     Every variant runs on every device of this machine.
+
+    \b
+    Example:
+      edgesdk models eval yolox-nano annotations/instances_val2017.json
     """
     from edgesdk.models.dataset import read_dataset
     from edgesdk.models.evaluation import check_evaluable, evaluate_model, targets_of
@@ -84,7 +90,7 @@ def evaluate(
         raise failures[0][1]
     if not results:
         able = ", ".join(dict.fromkeys(name for v in card.variants for name in v.backends))
-        which = f"none of {', '.join(backend)}" if backend else "no backend here"
+        which = f"none of {', '.join(backend)}" if backend else "no installed backend"
         text = f"{which} runs {card.name}, which is for {able}; see: edgesdk doctor"
         raise BackendUnavailable(text, reason="package")
     objects = sum(one.objects for one in results[0][1].classes)

@@ -1,4 +1,4 @@
-"""Declares the options that several commands have."""
+"""Command-line options that several commands share."""
 
 from __future__ import annotations
 
@@ -63,33 +63,43 @@ def duration_option(
     return Option(*names, parser=read, metavar="DURATION", help=help)
 
 
-Json = Annotated[bool, Option("--json", help="Print one JSON document, and nothing else.")]
-Verbose = Annotated[bool, Option("--verbose", "-v", help="Log more.")]
+Json = Annotated[bool, Option("--json", help="Print the result as one JSON document.")]
+Verbose = Annotated[bool, Option("--verbose", "-v", help="Enable verbose logging.")]
 ConfigFile = Annotated[
-    Path | None, Option("--config", metavar="FILE", help="The node's configuration, a TOML file.")
+    Path | None, Option("--config", metavar="FILE", help="Node configuration file (TOML).")
 ]
 Cameras = Annotated[
-    list[str] | None, Option("--camera", metavar="NAME=URI", help="A camera; repeat for several.")
+    list[str] | None,
+    Option(
+        "--camera", metavar="NAME=URI", help="Camera name and stream URL or video file. Repeatable."
+    ),
 ]
 ResultsFile = Annotated[
-    Path | None, Option("--out", metavar="FILE", help="Append each result here, as a JSON line.")
+    Path | None,
+    Option("--out", metavar="FILE", help="Append each result to this file as a JSON line."),
 ]
 WebAddress = Annotated[
-    str | None, Option("--web", metavar="HOST:PORT", help="Serve metrics, health and previews.")
+    str | None,
+    Option(
+        "--web",
+        metavar="HOST:PORT",
+        help="Serve the web UI, metrics and health checks on this address.",
+    ),
 ]
 Until = Annotated[
-    str | None, Option("--to", metavar="TIME", help="The end of that time; default: now.")
+    str | None, Option("--to", metavar="TIME", help="End of the time range. Default: now.")
 ]
 HistoryFolder = Annotated[
     Path | None,
-    Option("--history", metavar="DIR", help="The folder of recordings and stored results."),
+    Option("--history", metavar="DIR", help="Directory of the recordings and stored results."),
 ]
 Bundle = Annotated[
     Path | None,
     Option(
         "--bundle",
         metavar="FILE",
-        help="The operator's bundle; default: operator.bundle in $EDGESDK_CLUSTER, or here.",
+        help="Administrator's credentials. Default: operator.bundle in $EDGESDK_CLUSTER or the "
+        "current directory.",
     ),
 ]
 Peers = Annotated[
@@ -97,23 +107,26 @@ Peers = Annotated[
     Option(
         "--peer",
         metavar="HOST:PORT",
-        help="A member to ask first; default: those found on this network.",
+        help="Address of a node to contact first. Repeatable. Default: discover nodes on the LAN.",
     ),
 ]
 Driver = Annotated[
-    str, Option("--driver", metavar="NAME", help="With cloud: libcloud's name of it.")
+    str,
+    Option("--driver", metavar="NAME", help="Cloud provider: name of the Apache Libcloud driver."),
 ]
 Region = Annotated[
-    str | None, Option("--region", metavar="NAME", help="With cloud: where to rent.")
+    str | None,
+    Option("--region", metavar="NAME", help="Cloud provider: region to launch instances in."),
 ]
 Image = Annotated[
-    str | None, Option("--image", metavar="ID", help="With cloud: the image of the machines.")
+    str | None,
+    Option("--image", metavar="ID", help="Cloud provider: machine image of the instances."),
 ]
 WheelAddress = Annotated[
     str | None,
     Option(
         "--wheel",
         metavar="URL#sha256=HEX",
-        help="With cloud: the URL from which machines install edgesdk.",
+        help="Cloud provider: URL of the edgesdk wheel that the instances install.",
     ),
 ]

@@ -1,4 +1,4 @@
-"""Runs applications over the past for ``edgesdk run --from`` and ``profile --from``."""
+"""Processes recordings for ``edgesdk run --from`` and ``edgesdk profile --from``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _HELP_S = 90.0
 
 
 class Span(NamedTuple):
-    """Says what of the past is meant: an archive, and from when to when (UTC, nanoseconds)."""
+    """A time range of an archive, in UTC nanoseconds."""
 
     archive: Archive
     start_ns: int
@@ -42,14 +42,16 @@ def _local(utc_ns: int) -> str:
 
 
 def parse_span(since: str, until: str | None) -> tuple[int, int]:
-    """Returns from when to when ``--from`` and ``--to`` are (UTC, nanoseconds). Raises UsageError
-    where they are ambiguous, or not in this order."""
+    """Returns ``--from`` and ``--to`` in UTC nanoseconds.
+
+    Raises UsageError if they are ambiguous or in the wrong order.
+    """
     from edgesdk.history.archive import parse_moment
 
     now = time.time_ns()
     start, end = parse_moment(since, now), now if until is None else parse_moment(until, now)
     day = _local(start).partition(" ")[0]
-    # Only a time ago moves with the present by the nanosecond.
+    # Only a relative time changes when the current time moves by a nanosecond.
     dated = parse_moment(since, now + 1) == start and not _local(now).startswith(day)
     if dated and until is not None and is_time_of_day(until):
         raise UsageError(
@@ -66,15 +68,16 @@ def parse_span(since: str, until: str | None) -> tuple[int, int]:
 def find_span(
     config: Config, since: str, until: str | None, history: Path | None, *, quiet: bool = False
 ) -> Span:
-    """Returns what ``--from``, ``--to`` and ``--history`` mean. Raises UsageError."""
+    """Resolves ``--from``, ``--to`` and ``--history``. Raises UsageError."""
     return open_span(config, *parse_span(since, until), history, quiet=quiet)
 
 
 def open_span(
     config: Config, start_ns: int, end_ns: int, history: Path | None, *, quiet: bool = False
 ) -> Span:
-    """Returns this part of what is kept in *history*, or where *config* says; others' recordings
-    are indexed first. Raises UsageError."""
+    """Opens a time range of the recordings in *history*, or in the directory that *config* names.
+    Recordings of other NVRs are indexed first. Raises UsageError.
+    """
     from edgesdk.history.archive import Archive
     from edgesdk.history.foreign import index_recordings
     from edgesdk.history.node_history import history_root
@@ -97,13 +100,13 @@ def run_over(
     quiet: bool = False,
     config: Config | None = None,
 ) -> Node | None:
-    """Runs *apps* over *span*, and shows how far it is. Returns the node, which has ended; None if
-    a signal came before it began.
+    """Runs *apps* over *span* with a progress display. Returns the stopped node, or None if a
+    signal arrived before it started.
 
-    config: of this machine's node, whose cluster may help.
+    config: the local node's configuration. Its cluster may share the work.
 
-    Broken off, it takes its results back from *out*: what was computed is kept, and the same
-    command goes on where it was.
+    If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
+    command resumes from there.
     """
     from edgesdk.history.past import node_of_the_past, share_done
     from edgesdk.history.past_history import PastHistory
@@ -140,19 +143,19 @@ def run_over(
             past.__exit__(None, None, None)
     history = node.inference.history
     if isinstance(history, PastHistory) and history.left_out and not quiet:
-        lost = f"live runs had no time for {history.left_out} pictures"
-        console.print(f"{lost}, and they are left out: --complete looks at them too")
+        lost = f"{history.left_out} frames were dropped in the live run"
+        console.print(f"{lost} and are skipped: use --complete to process them too")
     helped = sum(one.pictures for one in helpers)
     if helped and not quiet:
-        console.print(f"other nodes did {helped} pictures")
+        console.print(f"other nodes processed {helped} frames")
     if not ended:
         if out is not None and out.is_file():
             with out.open("r+b") as file:
                 file.truncate(before)
         if not quiet:
             console.print(
-                f"stopped at {share:.0%}; what was computed is kept, and the same command goes on "
-                "from there"
+                f"stopped at {share:.0%}; progress is saved, and the same command resumes from "
+                "there"
             )
     return node
 
@@ -160,8 +163,9 @@ def run_over(
 def _helpers(
     config: Config | None, node: Node, apps: Sequence[Application[Any] | str]
 ) -> list[Helpers]:
-    """Asks the members of this machine's cluster to work off a part of the past, from its end on:
-    for one application, of which they have the file too."""
+    """Asks the local node's peers to process part of the recordings, starting from the end. This
+    requires a single application whose file the peers also have.
+    """
     from edgesdk.history.node_history import read_note
     from edgesdk.history.past_history import PastHistory
 
@@ -185,7 +189,7 @@ def _helpers(
         own = ("127.0.0.1" if ip_address(host).is_unspecified else host), port
         members = request(credentials, own, "history.members", timeout=2)
     except EdgeError:
-        return []  # the node does not run now
+        return []  # the local node is not running
     found = []
     for camera in history.rows:
         operators = [one for one in plan.operators if one.camera == camera]
@@ -223,8 +227,9 @@ def _helpers(
 
 
 def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_json: bool) -> None:
-    """Runs two applications over *span*, inferring together what both lack, and prints how their
-    answers differ. Raises UsageError unless there are two."""
+    """Runs two applications over *span*, sharing any missing inference, and prints how their
+    outputs differ. Raises UsageError unless there are exactly two.
+    """
     import tempfile
 
     import msgspec

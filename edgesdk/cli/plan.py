@@ -1,4 +1,4 @@
-"""Implements ``edgesdk plan``: decides which machine runs which stream, at the least cost."""
+"""``edgesdk plan``: assigns streams to machines at the lowest cost."""
 
 from __future__ import annotations
 
@@ -37,58 +37,89 @@ def plan(
     file: Annotated[
         Path | None,
         Argument(
-            metavar="[FILE]", help="Streams and machines (.toml or .json), or scenarios (.json)."
+            metavar="[FILE]",
+            help="Streams and machine types (.toml or .json), or scenarios (.json).",
         ),
     ] = None,
-    scenario: Annotated[str | None, Option(metavar="NAME", help="Which scenario of FILE.")] = None,
+    scenario: Annotated[
+        str | None, Option(metavar="NAME", help="The scenario in FILE to plan.")
+    ] = None,
     target: Annotated[
-        float | None, Option(metavar="SHARE", help="How full to plan machines; overrides FILE.")
+        float | None,
+        Option(metavar="SHARE", help="Target utilisation of each machine, 0 to 1. Overrides FILE."),
     ] = None,
     types: Annotated[
         str | None,
-        Option(metavar="A,B|all", help="Only these machine types; all: every one in FILE."),
+        Option(metavar="A,B|all", help="Use only these machine types, or all types in FILE."),
     ] = None,
     limit: Annotated[
-        list[str] | None, Option(metavar="TYPE=N", help="At most N of a type; repeat for several.")
+        list[str] | None,
+        Option(metavar="TYPE=N", help="Use at most N machines of a type. Repeatable."),
     ] = None,
     earlier: Annotated[
         Path | None,
         Option(
             "--replan",
             metavar="PLAN.json",
-            help="Change this plan (printed with --json) as little as possible.",
+            help="Start from this plan (the output of --json) and change it as little as possible.",
         ),
     ] = None,
     churn: Annotated[
-        float, Option(min=0, max=1, help="With --replan: the share that may move.")
+        float,
+        Option(
+            min=0,
+            max=1,
+            metavar="SHARE",
+            help="With --replan: the fraction of streams that may move.",
+        ),
     ] = 0.1,
     lost: Annotated[
-        list[str] | None, Option(metavar="ID", help="With --replan: a machine that is gone.")
+        list[str] | None,
+        Option(metavar="ID", help="With --replan: a machine that has failed. Repeatable."),
     ] = None,
     seconds: Annotated[
-        float, duration_option(least=0.1, most=86400, help="How long to search at most.")
+        float, duration_option(least=0.1, most=86400, help="Time limit for the search, in seconds.")
     ] = 30.0,
-    gap: Annotated[float, Option(min=0, max=1, help="Stop this near to the lower bound.")] = 0.0,
+    gap: Annotated[
+        float,
+        Option(
+            min=0,
+            max=1,
+            metavar="SHARE",
+            help="Stop once the cost is within this fraction of the lower bound.",
+        ),
+    ] = 0.0,
     what_if: Annotated[
-        bool, Option("--what-if", help="Show what would change the cost, and by how much.")
+        bool,
+        Option(
+            "--what-if", help="Show how the cost depends on frame rate, utilisation and fleet size."
+        ),
     ] = False,
     plot: Annotated[
-        Path | None, Option(metavar="DIR", help="With --what-if: draw the costs into this folder.")
+        Path | None,
+        Option(metavar="DIR", help="With --what-if: write cost plots to this directory."),
     ] = None,
     prices: Annotated[
-        bool, Option("--prices", help="Show the prices of machines, and their date.")
+        bool, Option("--prices", help="Show the machine price list and its date.")
     ] = False,
-    refresh: Annotated[bool, Option("--refresh", help="With --prices: fetch them first.")] = False,
+    refresh: Annotated[
+        bool, Option("--refresh", help="With --prices: download current prices first.")
+    ] = False,
     paper: Annotated[
         bool, Option("--paper", help="Deprecated. Compare with the CAM2 paper's tables.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Plan which machine runs which stream, at the least cost.
+    """Assign streams to machines at the lowest cost.
 
-    A valid plan comes at once and better ones as they are found. Every plan is checked again by
-    an independent verifier, and printed with a lower bound; it is called optimal only where the
-    bound proves it. Where no plan exists, what is short is said, and by how much (exit code 9).
+    The search finds a valid plan at once and improves it until the time limit. An independent
+    verifier checks every plan. The plan is printed with a lower bound on the cost, and is called
+    optimal only if the bound proves it. If no plan exists, the command reports the shortfall and
+    exits with code 9.
+
+    \b
+    Example:
+      edgesdk plan fleet.toml --target 0.8
     """
     if prices or refresh:
         if not prices or file is not None:
@@ -103,7 +134,7 @@ def plan(
     problem, given = _read(file, scenario, every=types is not None or bool(limit))
     problem = _chosen(problem, file, scenario, target, types, limit or [])
     if plot is not None and not what_if:
-        raise UsageError("--plot draws what --what-if answers: add --what-if")
+        raise UsageError("--plot draws the results of --what-if: add --what-if")
     if lost and earlier is None:
         raise UsageError("--lost needs the current plan: add --replan PLAN.json")
     if what_if:
@@ -148,12 +179,12 @@ def _compare_with_paper(file: Path | None, scenario: str | None, *, as_json: boo
 
 
 def _searched(problem: Problem, seconds: float, gap: float) -> Plan:
-    """Searches a plan, and shows the best so far where standard error is a terminal."""
+    """Searches for a plan, and shows the best cost so far if standard error is a terminal."""
     with console.status("searching") as status:
 
         def tell(found: Plan) -> None:
-            cost = f"${found.usd_per_hour:,.3f} an hour"
-            status.update(f"{cost}, at most {found.gap:.2%} above the cheapest")
+            cost = f"${found.usd_per_hour:,.3f} per hour"
+            status.update(f"{cost}, at most {found.gap:.2%} above the optimum")
 
         progress = tell if console.is_terminal else None
         return solve(problem, clock=time.monotonic, seconds=seconds, gap=gap, progress=progress)
@@ -169,7 +200,7 @@ def _repaired(problem: Problem, before: Plan, lost: list[str]) -> Plan:
 
 
 def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
-    """Reads the problem that *file*, in the planner's own format, states. Raises ConfigError."""
+    """Reads a plan file and returns the problem with its parsed input. Raises ConfigError."""
     text = _text(file)
     form: Literal["json", "toml"] = "json" if _is_json(file, text) else "toml"
     given = read_plan_input(text, file=str(file), form=form, prices=_prices_in_force)
@@ -177,8 +208,10 @@ def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
 
 
 def _read(file: Path, scenario: str | None, *, every: bool) -> tuple[Problem, PlanInput | None]:
-    """Reads the problem in *file*, and its tables but of the paper's scenarios; *every*: a scenario
-    with every machine type that the file has."""
+    """Returns the problem in *file* and its parsed input, which is None for a scenario file.
+
+    every: offer a scenario all machine types in the file, not only its own.
+    """
     text = _text(file)
     if not (_is_json(file, text) and '"instance_types"' in text and '"scenarios"' in text):
         found = problem_and_input(file)
@@ -200,10 +233,12 @@ def _chosen(
     types: str | None,
     limits: list[str],
 ) -> Problem:
-    """Returns *problem* with the target, the machine types and the limits of the options."""
+    """Returns *problem* with the ``--target``, ``--types`` and ``--limit`` options applied."""
     if target is not None:
         if not 1e-6 <= target <= 1:
-            raise UsageError(f"--target {target}: expected a share above 0, to 1, such as 0.7")
+            raise UsageError(
+                f"--target {target}: expected a fraction above 0 and at most 1, such as 0.7"
+            )
         problem = replace(problem, target_ppm=round(target * PPM))
     known = [m.name for m in problem.machines]
     given: dict[str, int] = {}
@@ -216,7 +251,7 @@ def _chosen(
     for name in (*wanted, *given):
         if name not in known:
             raise UsageError(f"there is no machine type {name!r} in {file}: {', '.join(known)}")
-    if types is None and given:  # of a scenario its own types, and those that are named
+    if types is None and given:  # the scenario's own types, plus those named in --limit
         wanted = [*(m.name for m in _read(file, scenario, every=False)[0].machines), *given]
     machines = [m for m in problem.machines if m.name in wanted]
     names = frozenset(m.name for m in machines)
@@ -233,17 +268,19 @@ def _chosen(
 def _what_if(
     file: Path, problem: Problem, given: PlanInput | None, plot: Path | None, as_json: bool
 ) -> None:
-    """Answers every question for *problem*. Raises UsageError where *plot* cannot be written or
-    matplotlib is not there."""
+    """Prints the what-if analysis of *problem*.
+
+    Raises UsageError if *plot* cannot be written or matplotlib is not installed.
+    """
     with console.status("planning") as status:
         document = answer_what_if(
             problem, given, time.monotonic, _estimator(file.parent), status.update
         )
     if plot is not None:
         curves = {
-            "frame rate, times what is wanted": document.rates,
+            "frame rate, relative to the requested rate": document.rates,
             "share to which machines are filled": document.caps,
-            "streams, times what there are": document.sizes,
+            "streams, relative to the current number": document.sizes,
             "goodput": document.goodputs,
         }
         plots = tuple(str(path) for path in draw_what_if(plot, curves))
@@ -263,7 +300,7 @@ def _text(file: Path) -> str:
 
 
 def _estimator(folder: Path) -> Callable[[str, float, int, int], Estimate]:
-    """Returns what predicts the needs of one stream from a profile's path relative to *folder*."""
+    """Returns a function that predicts a stream's requirements from a profile under *folder*."""
 
     def estimate(path: str, fps: float, width: int, height: int) -> Estimate:
         profile = load_profile(folder / path)
@@ -286,22 +323,21 @@ def _price_file() -> Path:
 
 
 def _prices_in_force() -> PriceList:
-    """Returns the price list that was fetched last; if it is missing or older, the one that edgesdk
-    brings."""
+    """Returns the downloaded price list, or the built-in one if that is newer or the only one."""
     file = _price_file()
     try:
         fetched = read_prices(file.read_text(encoding="utf-8"), file=str(file))
     except FileNotFoundError:
         return builtin_prices()
     except (OSError, UnicodeDecodeError, ConfigError) as error:
-        raise ConfigError(f"{error}\n{file}: remove it to use the prices of this edgesdk") from None
+        raise ConfigError(f"{error}\n{file}: remove it to use the built-in prices") from None
     return max(builtin_prices(), fetched, key=lambda prices: prices.date)
 
 
 def _show_prices(*, refresh: bool, as_json: bool) -> None:
-    """Prints the list in force; with *refresh*, fetches it first.
+    """Prints the current price list. With *refresh*, downloads it first.
 
-    Raises NetworkUnavailable where it cannot be fetched; then the one before stays.
+    Raises NetworkUnavailable if the download fails; the previous list then remains in use.
     """
     if refresh:
         from edgesdk.provision.price_list import fetch_prices, keep_prices
@@ -310,13 +346,13 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
             keep_prices(fetch_prices(), _price_file())
         except EdgeError:
             before = _prices_in_force()
-            print(f"the prices in force are of {before.date} ({before.source})", file=sys.stderr)
+            print(f"still using the prices of {before.date} ({before.source})", file=sys.stderr)
             raise
     prices = _prices_in_force()
     if as_json:
         print_line(prices_document(prices))
         return
-    print(f"dollars an hour, {prices.date}, {prices.source}")
+    print(f"USD per hour, {prices.date}, {prices.source}")
     for cloud, kinds in prices.types.items():
         regions = sorted({region for kind in kinds.values() for region in kind.usd_per_hour})
         print(f"{cloud + ': type':16}{'cores':>6}{'GB':>8}" + "".join(f"{r:>14}" for r in regions))
@@ -324,4 +360,4 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
             dollars = (kind.usd_per_hour.get(region) for region in regions)
             cells = "".join(f"{'-' if usd is None else format(usd, '.4g'):>14}" for usd in dollars)
             print(f"{name:16}{kind.cpu:6g}{kind.memory:8.1f}{cells}")
-    print(f'a machine of a plan\'s input refers to one: price = "ec2:{regions[0]}/{name}"')
+    print(f'to use a price in a plan file: price = "ec2:{regions[0]}/{name}"')

@@ -1,4 +1,4 @@
-"""Shows plans to people: tables, and plots of their cost and of how full machines are."""
+"""Prints plans and what-if results as tables, and plots their cost."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _MOST_ROWS = 40
 
 
 def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> None:
-    """Prints the machines, equal ones on one line, and the cost with its lower bound."""
+    """Prints the machines, grouping identical ones, and the cost with its lower bound."""
     console = Console()
     alike = Counter((m.type, tuple(sorted(m.streams.items()))) for m in plan.machines)
     table = Table(box=None, header_style="bold", pad_edge=False)
@@ -41,11 +41,11 @@ def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> 
     for line in _summary(problem, plan):
         console.print(line, highlight=False)
     if replanned is not None:
-        fresh = f"${replanned.fresh.usd_per_hour:,.3f} an hour"
+        fresh = f"${replanned.fresh.usd_per_hour:,.3f} per hour"
         moved = f"{replanned.moved:,} streams move; a fresh plan costs {fresh}."
-        console.print(f"{moved} What it costs if fewer or more streams move:", highlight=False)
+        console.print(f"{moved} Cost by number of streams moved:", highlight=False)
         for point in replanned.trade_off:
-            usd = f"${point.microusd / 1e6:,.3f} an hour"
+            usd = f"${point.microusd / 1e6:,.3f} per hour"
             console.print(f"  {point.moved:>8,} moved  {usd}", highlight=False)
 
 
@@ -54,15 +54,16 @@ def _summary(problem: Problem, plan: Plan) -> Iterator[str]:
     yield f"{problem.streams():,} streams on {len(plan.machines):,} machines ({counts})"
     words = "optimal, proven" if plan.status == "optimal" else f"gap at most {plan.gap:.3%}"
     yield (
-        f"${plan.usd_per_hour:,.3f} an hour; no plan costs less than "
+        f"${plan.usd_per_hour:,.3f} per hour; no plan costs less than "
         f"${plan.lower_bound_usd_per_hour:,.3f}: {words}. "
         f"{plan.method}, {plan.seconds:.2f} s, verified"
     )
     for needs in needs_sources(problem):
         if needs.evidence in ("stand-in", "published"):
             yield (
-                f"needs of {', '.join(needs.streams)}: {needs.evidence}, not measured on such "
-                f"hardware here ({needs.source})"
+                f"requirements of {', '.join(needs.streams)}: {needs.evidence}, not measured on "
+                "such "
+                f"hardware ({needs.source})"
             )
     for prices in price_sources(problem):
         date = f", {prices.date}" if prices.date else ""
@@ -72,10 +73,10 @@ def _summary(problem: Problem, plan: Plan) -> Iterator[str]:
 def show_what_if(document: WhatIfDocument) -> None:
     """Prints what each change would cost or save."""
     for title, answers in (
-        ("frame rates, times what is wanted", document.rates),
-        ("machines planned to be this full", document.caps),
-        ("streams, times what there are", document.sizes),
-        ("share of the streams that is enough", document.goodputs),
+        ("frame rate, relative to the requested rate", document.rates),
+        ("target utilisation", document.caps),
+        ("streams, relative to the current number", document.sizes),
+        ("fraction of streams that must be served", document.goodputs),
     ):
         if answers:
             print(title)
@@ -84,8 +85,8 @@ def show_what_if(document: WhatIfDocument) -> None:
                 print(f"  {answer.x:<6g} no plan: {answer.why.splitlines()[0]}")
             else:
                 print(
-                    f"  {answer.x:<6g} ${answer.usd_per_hour:.3f} an hour on {answer.machines} "
-                    f"machines (no less than ${answer.lower_bound_usd_per_hour:.3f})"
+                    f"  {answer.x:<6g} ${answer.usd_per_hour:.3f} per hour on {answer.machines} "
+                    f"machines (lower bound ${answer.lower_bound_usd_per_hour:.3f})"
                 )
     for degraded in document.goodputs:
         if degraded.left_out:
@@ -97,9 +98,9 @@ def show_what_if(document: WhatIfDocument) -> None:
         if upgrade.usd_per_hour is None:
             print(f"  {upgrade.type}: still no plan")
         elif upgrade.saves_usd_per_hour is None:
-            print(f"  {upgrade.type}: makes a plan possible, ${upgrade.usd_per_hour:.3f} an hour")
+            print(f"  {upgrade.type}: makes a plan possible, ${upgrade.usd_per_hour:.3f} per hour")
         else:
-            print(f"  {upgrade.type}: saves ${upgrade.saves_usd_per_hour:.3f} an hour")
+            print(f"  {upgrade.type}: saves ${upgrade.saves_usd_per_hour:.3f} per hour")
 
 
 def show_paper(document: PaperDocument) -> None:
@@ -128,7 +129,7 @@ def draw_what_if(folder: Path, curves: Mapping[str, Sequence[CostPoint]]) -> lis
         figure, axes = pyplot.subplots(figsize=(6, 4))
         axes.plot(x, plans, "o-", label="plan")
         axes.plot(x, bounds, ":", label="lower bound")
-        axes.set(xlabel=title, ylabel="dollars an hour")
+        axes.set(xlabel=title, ylabel="USD per hour")
         axes.set_ylim(bottom=0)
         axes.grid(alpha=0.3)
         axes.legend(loc="best")

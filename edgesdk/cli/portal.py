@@ -1,4 +1,4 @@
-"""Implements ``edgesdk portal``: a website to choose cameras and run programs on them."""
+"""``edgesdk portal``: serves a website for selecting cameras and running programs on them."""
 
 from __future__ import annotations
 
@@ -26,28 +26,37 @@ def portal(
     folder: Annotated[
         str,
         typer.Argument(
-            metavar="DIR|demo", help="Folder for cameras, accounts and results; demo: try it."
+            metavar="DIR|demo",
+            help='Data directory for cameras, accounts and results, or "demo" for a temporary '
+            "portal with synthetic cameras.",
         ),
     ],
     listen: Annotated[
-        str, typer.Option("--listen", metavar="HOST:PORT", help="Where the website is.")
+        str, typer.Option("--listen", metavar="HOST:PORT", help="Address to listen on.")
     ] = "127.0.0.1:8090",
     behind: Annotated[
         list[str] | None,
         typer.Option(
-            "--behind", metavar="NAME", help="The name of a proxy here that serves it by HTTPS."
+            "--behind",
+            metavar="NAME",
+            help="Public host name of a local HTTPS reverse proxy. Repeatable.",
         ),
     ] = None,
     program: Annotated[
         list[str] | None,
-        typer.Option("--program", metavar="APP", help="Offer this application too; FILE.py:NAME."),
+        typer.Option(
+            "--program",
+            metavar="APP",
+            help="Also offer this application, as FILE.py:NAME. Repeatable.",
+        ),
     ] = None,
     bundle: Annotated[
         Path | None,
         typer.Option(
             "--bundle",
             metavar="FILE",
-            help="A cluster's operator: its nodes run what this machine does not hold.",
+            help="Administrator's bundle of a cluster that runs the jobs that do not fit on "
+            "this machine.",
         ),
     ] = None,
     peer: Peers = None,
@@ -56,15 +65,19 @@ def portal(
         typer.Option(
             "--machines",
             metavar="FILE",
-            help="Machine types, as a plan has them: rent these for what nothing else holds.",
+            help="Machine types, as in a plan file, to launch for jobs that fit nowhere else.",
         ),
     ] = None,
     budget: Annotated[
         float | None,
-        typer.Option("--budget", metavar="USD", help="Spend at most this in 30 days on them."),
+        typer.Option(
+            "--budget",
+            metavar="USD",
+            help="Spending limit for --machines, in US dollars per 30 days.",
+        ),
     ] = None,
     provider: Annotated[
-        str, typer.Option(metavar="NAME", help="Where they come from: cloud, or local to try it.")
+        str, typer.Option(metavar="NAME", help="Source of --machines: cloud, or local for testing.")
     ] = "cloud",
     driver: Driver = "ec2",
     region: Region = None,
@@ -72,12 +85,19 @@ def portal(
     wheel: WheelAddress = None,
     reset: Annotated[
         str | None,
-        typer.Option("--reset", metavar="NAME", help="Print a link for a new password of NAME."),
+        typer.Option(
+            "--reset", metavar="NAME", help="Print a password reset link for this account."
+        ),
     ] = None,
 ) -> None:
-    """Serve the portal: cameras on a map, programs to run on them, results to take home.
+    """Serve the portal, a website for running jobs on many cameras.
 
-    The keys of a cloud are read from EDGESDK_CLOUD_KEY and EDGESDK_CLOUD_SECRET.
+    Users select cameras on a map, run programs on them and download the results. Cloud credentials
+    are read from EDGESDK_CLOUD_KEY and EDGESDK_CLOUD_SECRET.
+
+    \b
+    Example:
+      edgesdk portal demo
     """
     try:
         from edgesdk.portal.server import run_portal
@@ -105,15 +125,18 @@ def portal(
         print(f"the portal: {url}", flush=True)
         secret = parts.accounts.invite_first()
         if secret:
-            what = "to administer it" if demo else "choose the admin's password"
-            print(f"{what}, once: {url}/login#{secret}", flush=True)
+            what = "sign in as admin" if demo else "choose the admin's password"
+            print(f"{what} (single-use link): {url}/login#{secret}", flush=True)
         if reset is not None:
             secret = parts.accounts.invite_named(reset)
-            print(f"a new password for {reset}, once: {url}/login#{secret}", flush=True)
+            print(
+                f"set a new password for {reset} (single-use link): {url}/login#{secret}",
+                flush=True,
+            )
         interrupts.asked.wait()
         going = sum(job["state"] == "running" for job in parts.jobs.listed(parts.cameras))
     if going and not demo:
-        print(f"jobs that go on: {going}; edgesdk portal {folder} takes them up again")
+        print(f"jobs still running: {going}; edgesdk portal {folder} reattaches to them")
 
 
 def _cluster(bundle: Path, peers: list[str] | None) -> JobCluster:
@@ -128,7 +151,7 @@ def _cluster(bundle: Path, peers: list[str] | None) -> JobCluster:
 def _rental(
     machines: Path, budget: float | None, cloud: Mapping[str, str | None], provider: str
 ) -> Rental:
-    """Reads what may be rented, and tells now what would be wrong with each job."""
+    """Reads the machine types and validates the cloud options now, not when a job starts."""
     from edgesdk.planner.plan_file import read_plan_input
     from edgesdk.portal.estimate import assumed, plan_text
     from edgesdk.portal.rented_jobs import Rental
@@ -138,18 +161,21 @@ def _rental(
 
     if budget is None:
         raise UsageError("--machines: machines cost money: set a limit with --budget USD")
-    Budget(budget)  # says what is wrong with it
+    Budget(budget)  # validates the amount
     text = read_text(machines, most_mib=1, expected="a TOML file with [machines.NAME]")
     job = plan_text(assumed(""), 1, 1.0)
     given = read_plan_input(f"{text}\n{job}", file=str(machines), form="toml")
     if len(given.streams) > 1:
         raise UsageError(
-            f"{machines}: it has [streams]: leave [machines.NAME] only, jobs are added"
+            f"{machines}: remove [streams]; this file takes only [machines.NAME], and jobs add "
+            "the streams"
         )
     if provider == "cloud":
         for option in ("--image", "--wheel"):
             if cloud[option] is None:
-                raise UsageError(f"--machines: {option} is missing, or --provider local")
+                raise UsageError(
+                    f"--machines: {option} is missing; add it, or use --provider local"
+                )
         Wheel.parse(cloud["--wheel"] or "")
         key, secret = (os.environ.get(f"EDGESDK_CLOUD_{name}", "") for name in ("KEY", "SECRET"))
         open_driver(cloud["--driver"] or "", key, secret, cloud["--region"])

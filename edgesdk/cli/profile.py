@@ -1,4 +1,4 @@
-"""Implements ``edgesdk profile``: measures on real frames what an application needs."""
+"""``edgesdk profile``: measures the resource usage of applications on real frames."""
 
 from __future__ import annotations
 
@@ -26,28 +26,41 @@ _BUSY = 0.25  # cores
 
 def profile(
     apps: Annotated[
-        Texts, Argument(metavar="APP...", help="FILE.py:NAME; several are measured together.")
+        Texts,
+        Argument(
+            metavar="APP...", help="Applications as FILE.py:NAME. Several are measured together."
+        ),
     ] = None,
     camera: Cameras = None,
     fps: Annotated[
         list[float] | None,
-        Option(metavar="R", help="Frames a second to measure at; repeatable. [5, 10]"),
+        Option(metavar="R", help="Frame rate to measure at. Repeatable. Default: 5 and 10."),
     ] = None,
     seconds: Annotated[
-        int, duration_option(whole=True, help="Length of each run, after warming up.")
+        int, duration_option(whole=True, help="Seconds per measurement, after warm-up.")
     ] = 6,
-    most: Annotated[int, Option(metavar="N", help="Cameras at once, at most.")] = 4,
+    most: Annotated[int, Option(metavar="N", help="Maximum number of concurrent cameras.")] = 4,
     at: Annotated[
-        Texts, Option(metavar="FPS@WxH", help="Predict one stream's needs at this rate and size.")
+        Texts,
+        Option(
+            metavar="FPS@WxH",
+            help="Predict one stream's usage at this frame rate and resolution. Repeatable.",
+        ),
     ] = None,
     config: ConfigFile = None,
-    out: Annotated[File, Option(metavar="FILE", help="Write the profile here too.")] = None,
+    out: Annotated[
+        File, Option(metavar="FILE", help="Also write the profile to this file.")
+    ] = None,
     published: Annotated[
         File, Option(metavar="FILE", help="Use these published figures instead of measuring.")
     ] = None,
     since: Annotated[
         Text,
-        Option("--from", metavar="TIME", help='Compare two APPs on the past instead: since "1d".'),
+        Option(
+            "--from",
+            metavar="TIME",
+            help="Instead, compare two applications on recordings since this time, such as 1d.",
+        ),
     ] = None,
     until: Until = None,
     history: HistoryFolder = None,
@@ -56,7 +69,14 @@ def profile(
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Measure what applications need: CPU, memory, accelerator, by frame rate and resolution."""
+    """Measure the CPU, memory and accelerator usage of applications.
+
+    The profile models usage by frame rate and resolution, and is an input to edgesdk plan.
+
+    \b
+    Example:
+      edgesdk profile people.py:people --camera door=door.mp4 --out people.json
+    """
     if since is not None:
         from edgesdk.cli.interrupts import interrupts
         from edgesdk.cli.past import compare_over, find_span
@@ -126,21 +146,21 @@ def _show(found: Profile) -> None:
         print(f"counted once for several applications: {', '.join(found.shared)}")
     for one in found.resolutions:
         fit = one.fit
-        print(f"{one.width}x{one.height}{', measured before' if one.cached else ''}:")
+        print(f"{one.width}x{one.height}{', cached' if one.cached else ''}:")
         print(
-            f"  a stream    {fit.cpu_fixed:.4f} + {fit.cpu_per_frame:.5f} x fps cores, "
+            f"  per stream   {fit.cpu_fixed:.4f} + {fit.cpu_per_frame:.5f} x fps cores, "
             f"{fit.memory / 1e6:.1f} MB, {fit.accelerator_per_frame:.5f} x fps of an accelerator"
         )
-        print(f"  a machine   {fit.cpu_shared:.4f} cores, {fit.memory_shared / 1e6:.0f} MB once")
+        print(f"  per machine  {fit.cpu_shared:.4f} cores, {fit.memory_shared / 1e6:.0f} MB once")
         print(
             f"  the fit is off by at most {fit.cpu_error:.1%} (CPU), {fit.memory_error:.1%} "
-            f"(memory); changing content moved the CPU of a second by {fit.content_variation:.0%}"
+            f"(memory); CPU usage varied with the content by {fit.content_variation:.0%}"
         )
     others = max((run.others for one in found.resolutions for run in one.runs), default=0.0)
     if others > _BUSY:
         print(
-            f"other programs used up to {others:.1f} cores of this machine meanwhile: a frame "
-            "costs more CPU then, by 15 % or so; measure again when it is quiet"
+            f"other programs used up to {others:.1f} cores during the measurement, which adds "
+            "about 15% to the CPU time per frame; measure again on an idle machine"
         )
     for guess in found.predictions:
         print(

@@ -1,4 +1,4 @@
-"""Implements ``edgesdk run``: runs applications on cameras until these end or it is stopped."""
+"""``edgesdk run``: runs applications on cameras until the streams end or it is stopped."""
 
 from __future__ import annotations
 
@@ -36,47 +36,65 @@ if TYPE_CHECKING:
 def run(
     apps: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[APP]...", help="FILE.py:NAME or package.module:NAME."),
+        typer.Argument(
+            metavar="[APP]...", help="Applications as FILE.py:NAME or package.module:NAME."
+        ),
     ] = None,
     camera: Cameras = None,
     config: ConfigFile = None,
     out: ResultsFile = None,
     duration: Annotated[
         float | None,
-        duration_option("--duration", help="End after this time, such as 90 (seconds) or 10m."),
+        duration_option("--duration", help="Stop after this time, such as 90 (seconds) or 10m."),
     ] = None,
     frames: Annotated[
-        int | None, typer.Option("--frames", metavar="N", help="End after N frames of each camera.")
+        int | None,
+        typer.Option("--frames", metavar="N", help="Stop after N frames from each camera."),
     ] = None,
     fps: Annotated[
         float | None,
-        typer.Option("--fps", metavar="N", help="Look at N frames a second, whatever APP says."),
+        typer.Option(
+            "--fps",
+            metavar="N",
+            help="Process N frames per second, overriding the application's rate.",
+        ),
     ] = None,
     since: Annotated[
         str | None,
         typer.Option(
-            "--from", metavar="TIME", help='Run over recordings since "7d", or "2026-12-17 15:00".'
+            "--from",
+            metavar="TIME",
+            help='Process recordings since this time, such as 7d or "2026-12-17 15:00".',
         ),
     ] = None,
     until: Until = None,
     history: HistoryFolder = None,
     quick: Annotated[
-        bool, typer.Option("--quick", help="With --from: first a quick answer, from key frames.")
+        bool, typer.Option("--quick", help="With --from: first print an estimate from key frames.")
     ] = False,
     complete: Annotated[
-        bool, typer.Option("--complete", help="With --from: also frames that a busy node left out.")
+        bool,
+        typer.Option(
+            "--complete", help="With --from: also process frames that were dropped in the live run."
+        ),
     ] = False,
     web: WebAddress = None,
     state: Annotated[
         Path | None,
         typer.Option(
-            "--state", metavar="DIR", help="Folder for results that wait to be delivered."
+            "--state", metavar="DIR", help="State directory, which holds undelivered results."
         ),
     ] = None,
     as_json: Json = False,
     verbose: Verbose = False,
 ) -> None:
-    """Run applications on cameras."""
+    """Run applications on cameras, video files or recordings.
+
+    \b
+    Example:
+      edgesdk run people.py:people --camera door=rtsp://192.168.1.20/stream1
+      edgesdk run people.py:people --from 1d --history recordings
+    """
     from edgesdk.cli.display import NOTHING, run_until_done, summary_lines
     from edgesdk.cli.interrupts import in_background, interrupts
     from edgesdk.log import log_to_stderr
@@ -97,7 +115,7 @@ def run(
             first = run_over(span, wanted, chosen, quick=True)
             if first is None or interrupts.asked.is_set():
                 raise typer.Exit(130)
-            print("a first answer, from key frames and what is known; the exact one follows:")
+            print("estimate from key frames and stored outputs; the exact result follows:")
             for line in summary_lines(first.summary()):
                 print(f"  {line}")
             sys.stdout.flush()
@@ -107,13 +125,13 @@ def run(
         summary = NOTHING if exact is None else exact.summary()
     elif until is not None or history is not None or quick or complete:
         given = "--to, --quick, --complete and --history"
-        raise UsageError(f"{given} go with --from, which says since when")
+        raise UsageError(f"{given} go with --from: add --from TIME")
     else:
         named = named_cameras(camera or ())
         made: list[Node] = []
 
         def make() -> None:
-            # Seconds of imports on a cold disk, and the user's own files are run.
+            # Runs in the background: imports take seconds on a cold disk, and user code runs here.
             from edgesdk.runtime import Node
 
             remembers = history_of(settings)
@@ -143,7 +161,7 @@ def run(
 
 
 def _at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any] | str]:
-    """Returns the applications at these addresses, each over *fps* frames a second if given."""
+    """Returns *apps*, loaded and set to *fps* frames per second if *fps* is given."""
     if fps is None:
         return apps
     from edgesdk.graph import load_application
@@ -152,7 +170,7 @@ def _at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any
 
 
 def history_of(config: Config) -> FrameHistory | None:
-    """Returns what remembers for a node with *config*; loads nothing where nothing is kept."""
+    """Opens the node's history. Returns None, without importing it, if history is disabled."""
     if config.history is None:
         return None
     from edgesdk.history.node_history import open_history
@@ -163,7 +181,7 @@ def history_of(config: Config) -> FrameHistory | None:
 def chosen_cameras(
     config: Config, before: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...]]:
-    """Returns the cameras of the applications with a ``where``; loads nothing if none has one."""
+    """Returns the cameras that each application's ``where`` query selects."""
     if all(app.where is None for app in config.apps.values()):
         return {}
     from edgesdk.history.criteria import choose_cameras
@@ -180,7 +198,7 @@ def with_cameras(config: Config, chosen: Mapping[str, tuple[str, ...]]) -> Confi
 
 
 def past_of(node: Node) -> PastView | None:
-    """Returns what the page of *node* shows of the past; None where nothing is kept."""
+    """Returns the recordings view for the web UI, or None if history is disabled."""
     if node.config.history is None:
         return None
     from edgesdk.history.page import PastPage
@@ -189,16 +207,16 @@ def past_of(node: Node) -> PastView | None:
 
 
 def check_seen(summary: RunSummary) -> None:
-    """Ends with the exit code of CaptureError where every camera ended without a frame."""
+    """Exits with CaptureError's code if every camera ended without a frame."""
     cameras = summary.cameras.items()
     if cameras and all(camera.state == "ended" and not camera.frames for _, camera in cameras):
         for name, camera in cameras:
-            print(f"error: camera {name} gave no frame: {camera.reason}", file=sys.stderr)
+            print(f"error: camera {name} delivered no frame: {camera.reason}", file=sys.stderr)
         raise typer.Exit(CaptureError.exit_code)
 
 
 def check_written(summary: RunSummary | DemoSummary) -> None:
-    """Ends with the exit code of SinkError where results have not reached their file."""
+    """Exits with SinkError's code if results were not written to their file."""
     for sink in summary.sinks.values():
         if sink.writes_file and sink.pending + sink.discarded:
             lost = sink.pending + sink.discarded
@@ -239,7 +257,7 @@ def named_cameras(given: Sequence[str]) -> dict[str, str]:
 
 
 def _possible_name(text: str) -> str:
-    """Replaces the letters of *text* that a camera's name may not have: ``Haustuer-links``."""
+    """Suggests a valid camera name for *text*, such as ``Haustuer-links``."""
     for letter, written in {"ä": "ae", "ö": "oe", "ü": "ue", "ß": "ss"}.items():
         text = text.replace(letter, written).replace(letter.upper(), written.capitalize())
     plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()

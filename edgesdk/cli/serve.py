@@ -1,5 +1,4 @@
-"""Implements ``edgesdk serve``, ``join`` and ``invite``: several boxes detect for one video
-recorder."""
+"""``edgesdk serve``, ``join`` and ``invite``: a detector pool of several nodes for an NVR."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ _SOCKET_PATH_MAX = 108
 _HTTP = "127.0.0.1:32168"
 _PAGE, _PAGES = "127.0.0.1:7480", range(7480, 7500)
 _PORT = 7440
-_FORMAT = 1  # of the pool's folder: the schema of its node.toml
+_FORMAT = 1  # the schema version of the pool's node.toml
 _OURS = "# edgesdk serve and join write this part anew."
 _OUR_LINE = "  # written by edgesdk"
 _YOURS = "# What stands below this line is yours, and stays."
@@ -35,7 +34,7 @@ _SERVICE = f"Log: journalctl -u edgesdk. To remove the service: {REMOVE_SERVICE}
 
 Install = Annotated[
     bool,
-    typer.Option("--install", help="Run as a systemd service, from now on and after each reboot."),
+    typer.Option("--install", help="Install and start a systemd service that also starts at boot."),
 ]
 
 serve = typer.Typer(add_completion=False, rich_markup_mode=None)
@@ -50,19 +49,22 @@ def serve_command(
         typer.Option(
             "--frigate",
             metavar="ENDPOINT",
-            help=f"Where Frigate connects: {_FRIGATE}, or ipc:///FOLDER/FILE; repeatable.",
+            help="ZeroMQ endpoint for Frigate: tcp://HOST:PORT or ipc:///DIR/FILE. Repeatable. "
+            f"Default: {_FRIGATE}.",
         ),
     ] = None,
     http: Annotated[
         str,
-        typer.Option("--http", metavar="HOST:PORT", help="Where CodeProject.AI's clients connect."),
+        typer.Option(
+            "--http", metavar="HOST:PORT", help="Address of the CodeProject.AI-compatible HTTP API."
+        ),
     ] = _HTTP,
     mqtt: Annotated[
         str | None,
         typer.Option(
             "--mqtt",
             metavar="URL",
-            help="Show the pool in Home Assistant: mqtt://[USER:PASSWORD@]BROKER.",
+            help="Publish the pool's status to Home Assistant: mqtt://[USER:PASSWORD@]BROKER.",
         ),
     ] = None,
     install: Install = False,
@@ -82,7 +84,16 @@ def serve_command(
         ),
     ] = False,
 ) -> None:
-    """Detect for Frigate, Blue Iris, Agent DVR and others, with every box that joins."""
+    """Run a detector pool for Frigate, Blue Iris, Agent DVR and other NVRs.
+
+    Run this on the NVR host. It prints the NVR settings and a token with which another machine
+    joins the pool. Requests are load-balanced across all nodes.
+
+    \b
+    Example:
+      edgesdk serve
+      edgesdk serve --install --mqtt mqtt://192.168.1.5
+    """
     from edgesdk.cluster.pki_authority import Authority
     from edgesdk.config import load_config
 
@@ -114,7 +125,7 @@ def serve_command(
         | ({"model": model} if model else {})
         | ({"tiles": True} if tiles else {}),
     )
-    served = load_config(folder / "node.toml").serve  # the owner's settings count more than ours
+    served = load_config(folder / "node.toml").serve  # user settings override the generated ones
     assert served is not None
     for key, given in (("model", model), ("tiles", tiles)):
         if given and getattr(served, key) != given:
@@ -128,14 +139,16 @@ def serve_command(
     if install:
         install_service("serve", folder / "node.toml")
         greet()
-        print(f"\nIt starts again with this machine. {_SERVICE}")
+        print(f"\nThe service starts at boot. {_SERVICE}")
     else:
         run_agent(folder / "node.toml", for_owners=True, started=lambda agent: greet())
 
 
 def _checked_detector(reference: str) -> str:
-    """Returns *reference* as the agent can resolve it from any folder. Raises ModelError or
-    UsageError unless it means a detector."""
+    """Returns *reference* in a form that resolves from any working directory.
+
+    Raises ModelError or UsageError unless it names a detector.
+    """
     from edgesdk.models import ModelRegistry
 
     cache = _tables(pool_folder() / "node.toml").get("node", {}).get("cache")
@@ -147,7 +160,7 @@ def _checked_detector(reference: str) -> str:
 
 
 def _greeting(endpoints: list[str], http: str, token: str) -> str:
-    """Returns what to paste where, in less than a terminal's 24 lines."""
+    """Returns the set-up instructions, which must fit a 24-line terminal."""
     host, _, port = http.rpartition(":")
     everybody = ""
     if host == "0.0.0.0":  # noqa: S104
@@ -157,7 +170,7 @@ def _greeting(endpoints: list[str], http: str, token: str) -> str:
         everybody = " (open to everybody on the network)"
     where = "Frigate, in its config.yml:"
     if endpoints[:1] == [_FRIGATE] and endpoints[-1].endswith(_IN_CONTAINER):
-        # Containers run here, and Frigate most likely in one.
+        # A container runtime is present, so Frigate probably runs in a container.
         folder = endpoints[-1].removeprefix("ipc://").removesuffix("/zmq_detector")
         where = f"Frigate, in its config.yml, and in its container's volumes {folder}:/socket"
         endpoints = [f"ipc://{_IN_CONTAINER}"]
@@ -174,18 +187,19 @@ def _greeting(endpoints: list[str], http: str, token: str) -> str:
             "",
             f"Blue Iris, Agent DVR and others: CodeProject.AI at {host}, port {port}{everybody}",
             "",
-            "On another box, within ten minutes (edgesdk invite prints the line for the next one):",
+            "To add a node, run this on it within 10 minutes (edgesdk invite prints a new token):",
             "",
             f"edgesdk join {token}",
             "",
-            f"To watch: edgesdk top, or http://{page_address()}",
+            f"Status: edgesdk top, or http://{page_address()}",
         ]
     )
 
 
 def _container_endpoint(folder: Path) -> list[str]:
-    """Returns a socket in *folder* for a recorder in a container, where 127.0.0.1 is the container
-    itself. Returns nothing where no containers run."""
+    """Returns a Unix socket endpoint in *folder* for a containerised NVR, which cannot reach the
+    host's 127.0.0.1. Returns an empty list if there is no container runtime.
+    """
     socket_file = f"{folder}{_IN_CONTAINER}"
     found = any(Path(runtime).exists() for runtime in _RUNTIMES)
     return [f"ipc://{socket_file}"] if found and len(socket_file) < _SOCKET_PATH_MAX else []
@@ -196,12 +210,20 @@ def join_command(
     token: Annotated[
         str | None,
         typer.Argument(
-            help="The token that edgesdk serve or invite printed; not needed again after joining."
+            help="Token printed by edgesdk serve or edgesdk invite. Required only the first time."
         ),
     ] = None,
     install: Install = False,
 ) -> None:
-    """Join a pool: this box then shares the detection for its video recorder."""
+    """Add this machine to a detector pool.
+
+    The node then processes a share of the NVR's detection requests. After the first join, run the
+    command without a token.
+
+    \b
+    Example:
+      edgesdk join TOKEN --install
+    """
     from edgesdk.cluster.join import JoinToken, join_cluster
     from edgesdk.cluster.pki import Credentials
 
@@ -212,8 +234,8 @@ def join_command(
     bundle = folder / "node.bundle"
     if (folder / "authority").exists():
         raise UsageError(
-            "edgesdk serve was set up on this machine, which detects without joining: run this on "
-            f"another box, or rm -r {folder} to give up the pool here"
+            "edgesdk serve was set up on this machine, so it is already part of its own pool: "
+            f"run edgesdk join on another machine, or rm -r {folder} to delete the pool"
         )
     if token is not None:
         wanted = JoinToken.parse(token)
@@ -227,39 +249,50 @@ def join_command(
         seeds = join_cluster(wanted, _host_name(), bundle)
     elif not bundle.exists():
         raise UsageError(
-            "this machine is in no pool yet: run edgesdk invite on the machine where edgesdk serve "
-            "runs, and here what it prints"
+            "this machine is in no pool yet: run edgesdk invite on the machine where edgesdk "
+            "serve runs, then run the printed command here"
         )
     else:
         _check_port(restarts=install)
         seeds = _tables(folder / "node.toml").get("cluster", {}).get("seeds", [])
     write_config(
         folder,
-        node={"name": Credentials.load(bundle).node_id},  # another box may have had this one's
+        # may differ from the host name, if that was taken
+        node={"name": Credentials.load(bundle).node_id},
         cluster={"bundle": "node.bundle", "listen": f"0.0.0.0:{_PORT}", "seeds": seeds},
     )
-    watch = f"To watch: edgesdk top, or http://{page_address()}"
+    watch = f"Status: edgesdk top, or http://{page_address()}"
     if install:
         install_service("join", folder / "node.toml")
-        print(f"This box has joined, and joins again with every start. {watch}\n{_SERVICE}")
+        print(f"This node has joined and rejoins at boot. {watch}\n{_SERVICE}")
     else:
         run_agent(
             folder / "node.toml",
             for_owners=True,
             started=lambda agent: print(
-                f"{agent.node.name} has joined; Ctrl-C leaves. {watch}", flush=True
+                f"{agent.node.name} has joined; press Ctrl-C to stop. {watch}", flush=True
             ),
         )
 
 
 @invite.command()
 def invite_command() -> None:
-    """Print a token with which another box joins this machine's pool, once, within ten minutes."""
+    """Print a token that lets another machine join the pool.
+
+    Run this on the machine where edgesdk serve is running. The token works once and expires after
+    10 minutes.
+
+    \b
+    Example:
+      edgesdk invite
+    """
     print(f"edgesdk join {_ask_for_token(pool_folder() / 'authority')}")
 
 
 def pool_folder() -> Path:
-    """Returns where this machine keeps its place in a pool, and the authority if it began it."""
+    """Returns the directory of this machine's pool credentials, and of the CA if it runs
+    ``serve``.
+    """
     from edgesdk.config import NodeConfig
     from edgesdk.runtime.node_spec import state_directory
 
@@ -271,15 +304,16 @@ def _check_format(folder: Path) -> None:
     from edgesdk.cluster.pki_authority import REGISTRY_FORMAT
 
     file = folder / "node.toml"
-    # The file as a whole need not be valid TOML: its owner may repeat one of our tables.
+    # The whole file may be invalid TOML, because the user may repeat a generated table.
     for found in re.findall(r"^\s*schema\s*=\s*(\d{1,9})", "\n".join(_parts(file)), re.MULTILINE):
         check_version(file, int(found), _FORMAT)
     check_document(folder / "authority" / "cluster.json", REGISTRY_FORMAT)
 
 
 def _check_port(*, restarts: bool) -> None:
-    """Raises UsageError where the port for other boxes is taken: by another program, or by edgesdk
-    itself unless this *restarts* it, as a service."""
+    """Raises UsageError if the cluster port is in use, unless edgesdk holds it and this command
+    *restarts* the service.
+    """
     port = _member_port()
     if not _is_taken("0.0.0.0", port):  # noqa: S104
         return
@@ -287,17 +321,17 @@ def _check_port(*, restarts: bool) -> None:
         if restarts:
             return
         raise UsageError(
-            "edgesdk runs on this machine already: edgesdk top shows it, edgesdk invite lets a box "
-            "join; as a service it ends with: sudo systemctl stop edgesdk"
+            "edgesdk is already running on this machine: edgesdk top shows its status, and "
+            "edgesdk invite adds a node; stop the service with: sudo systemctl stop edgesdk"
         )
     file = pool_folder() / "node.toml"
     file.parent.mkdir(parents=True, exist_ok=True)
     listen = f'listen = "0.0.0.0:{port + 10}"'
     how = f"printf '[cluster]\\n{listen}\\n' >> {file}"
-    if "[cluster]" in _parts(file)[1]:  # TOML wants each table once
+    if "[cluster]" in _parts(file)[1]:  # TOML allows each table only once
         how = f"{listen} in [cluster] of {file}"
     raise UsageError(
-        f"another program has TCP port {port} (sudo ss -ltnp says which): stop it, or take another "
+        f"another program is using TCP port {port} (see sudo ss -ltnp): stop it, or use another "
         f"port: {how}"
     )
 
@@ -321,33 +355,35 @@ def _is_taken(host: str, port: int) -> bool:
 
 
 def _member_port() -> int:
-    """Returns the port where the other boxes reach this machine's agent."""
+    """Returns the port on which peers reach the local agent."""
     listen = _tables(pool_folder() / "node.toml").get("cluster", {}).get("listen", "")
     port = str(listen).rpartition(":")[2]
     return int(port) if port.isdecimal() else _PORT
 
 
 def page_address() -> str:
-    """Returns where the page of this machine's ``edgesdk serve`` or ``join`` is, ``HOST:PORT``."""
+    """Returns the ``HOST:PORT`` of the web UI of the local ``edgesdk serve`` or ``join``."""
     with suppress(EdgeError, OSError):  # it may belong to another user, who runs it as a service
         return str(_tables(pool_folder() / "node.toml").get("web", {}).get("listen", _PAGE))
     return _PAGE
 
 
 def _ask_for_token(authority: Path) -> str:
-    """Asks the agent of ``edgesdk serve`` on this machine."""
+    """Requests a join token from the local ``edgesdk serve``."""
     from edgesdk.cluster.pki import Credentials
     from edgesdk.cluster.transport import request
 
     if not authority.exists():
-        raise UsageError("edgesdk serve does not run on this machine; only there boxes are invited")
+        raise UsageError(
+            "edgesdk serve is not running on this machine; run edgesdk invite where it is"
+        )
     operator = Credentials.load(authority / "operator.bundle")
     try:
         return str(request(operator, ("127.0.0.1", _member_port()), "invite", None))
     except PeerError as error:
         if error.cause != "not listening":
             raise
-        raise UsageError("edgesdk serve does not run: start it, it prints a token itself") from None
+        raise UsageError("edgesdk serve is not running: start it, and it prints a token") from None
 
 
 def _host_name() -> str:
@@ -358,8 +394,11 @@ def _host_name() -> str:
 
 
 def write_config(folder: Path, **tables: dict[str, Any]) -> None:
-    """Writes ``node.toml``, which ``edgesdk agent --config`` runs as well. What its owner has added
-    below our part stays, and counts more: TOML has each table once, so ours go into theirs."""
+    """Writes ``node.toml``, which ``edgesdk agent --config`` also accepts.
+
+    The user's settings below the generated part are preserved and take precedence. TOML allows each
+    table only once, so generated keys are merged into the user's tables.
+    """
     from edgesdk.toml.structs import read_document
 
     file = folder / "node.toml"
@@ -385,19 +424,18 @@ def write_config(folder: Path, **tables: dict[str, Any]) -> None:
 
 
 def _parts(file: Path) -> tuple[str, str]:
-    """Returns the part of *file* that :func:`write_config` writes, and its owner's."""
+    """Returns the generated part and the user's part of *file*."""
     ours, _, theirs = (file.read_text() if file.exists() else "").rpartition(_YOURS)
     return ours, theirs
 
 
 def _tables(file: Path) -> dict[str, dict[str, Any]]:
-    """Returns the tables of *file*, of which its owner may have added some that are in our part
-    too: those count more. Raises ConfigError."""
+    """Returns the merged tables of *file*; the user's part takes precedence. Raises ConfigError."""
     from edgesdk.toml.structs import read_document
 
     ours, theirs = _parts(file)
     found: dict[str, dict[str, Any]] = {}
-    for part in (ours, "\n" * ours.count("\n") + theirs):  # so that mistakes are at their lines
+    for part in (ours, "\n" * ours.count("\n") + theirs):  # keeps line numbers in errors correct
         for name, keys in read_document(part, file=str(file)).items():
             if isinstance(keys, dict):
                 found[name] = found.get(name, {}) | keys
@@ -405,7 +443,7 @@ def _tables(file: Path) -> dict[str, dict[str, Any]]:
 
 
 def _free_page() -> str:
-    """Returns where the page is shown: on the usual port, or the next that is free."""
+    """Returns the web UI's address: the default port, or the next free one."""
     if _runs_already():  # and is about to be restarted as a service
         return page_address()
     host = _PAGE.rpartition(":")[0]

@@ -22,13 +22,13 @@ __all__ = ["REMOVE_SERVICE", "check_installable", "install_service", "service_un
 
 _UNIT = Path("/etc/systemd/system/edgesdk.service")
 REMOVE_SERVICE = f"sudo systemctl disable --now {_UNIT.stem}; sudo rm {_UNIT}"
-"""What a person types to remove the service."""
+"""The shell command that removes the service."""
 
 _ACCELERATORS = ("/dev/dri/render*", "/dev/accel/*", "/dev/kfd", "/dev/apex_*", "/dev/hailo*")
 _TEMPLATE = """\
 # Written by edgesdk {command} --install. To remove it: {remove}
 [Unit]
-Description=edgesdk {command}: detection for video recorders
+Description=edgesdk {command}: object detection for NVRs
 Wants=network-online.target
 After=network-online.target
 StartLimitIntervalSec=0
@@ -49,7 +49,7 @@ OOMPolicy=continue
 LimitNOFILE=65536
 LimitCORE=0
 
-# It may read what its user may, write its own folders, and do nothing that needs root. Not
+# The service can write only to its own directories and has no root privileges. Do not add
 # PrivateDevices, DevicePolicy or ProtectClock: they hide accelerators.
 ProtectSystem=strict
 ReadWritePaths={folders}
@@ -74,16 +74,16 @@ WantedBy=multi-user.target
 
 
 def check_installable() -> None:
-    """Raises UsageError where a service cannot be installed, with what to do instead."""
+    """Raises UsageError, with a remedy, if a service cannot be installed."""
     if not Path("/run/systemd/system").is_dir():
         raise UsageError(
-            "systemd does not run on this machine, so --install has nothing to install into; run "
-            "the command without it (in a container: docs/serve.md has a compose file)"
+            "systemd does not run on this machine, so --install is not available; run the "
+            "command without it (for containers, see the compose file in docs/serve.md)"
         )
     if os.environ.get("SUDO_USER"):
         raise UsageError(
-            "run this without sudo: the service belongs to who installs it, and sudo is asked for "
-            "where it is needed"
+            "run this without sudo: the service runs as the installing user, and sudo is "
+            "invoked only for the steps that need it"
         )
 
 
@@ -110,14 +110,14 @@ def install_service(command: str, file: Path) -> None:
     for step in steps:
         if subprocess.run([*become_root, *step]).returncode:
             raise UsageError(
-                f"{shlex.join([*become_root, *step])} failed; journalctl -u {_UNIT.stem} says more"
+                f"{shlex.join([*become_root, *step])} failed; see journalctl -u {_UNIT.stem}"
             )
 
 
 def service_unit(command: str, file: Path, config: Config) -> str:
-    """Returns the systemd unit that runs the agent of *file*, whose content is *config*.
+    """Returns the systemd unit that runs the agent from *file*, whose content is *config*.
 
-    What is secret stays in *file*, which only its owner may read.
+    Secrets stay in *file*, which only its owner can read.
     """
     from edgesdk.runtime.node_spec import cache_directory, state_directory
 
@@ -125,8 +125,8 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     shared = [Path(e.removeprefix("ipc://")).parent for e in endpoints if e.startswith("ipc:")]
     folders = [state_directory(config.node), cache_directory(config.node), *shared]
     for folder in folders:
-        folder.mkdir(parents=True, exist_ok=True)  # the service does not start without
-    # Root without these cannot make a socket in the recorder's folder, and give it to its owner.
+        folder.mkdir(parents=True, exist_ok=True)  # the service fails to start if one is missing
+    # Root needs these capabilities to create a socket in the NVR's directory and change its owner.
     theirs = os.geteuid() == 0 and any(folder.stat().st_uid for folder in shared)
     environment = [
         f"Environment={_quoted(f'{name}={os.environ[name]}')}\n"
@@ -153,6 +153,6 @@ def _accelerator_groups() -> list[str]:
 
 
 def _quoted(word: str) -> str:
-    """Returns *word* as systemd reads it back."""
+    """Quotes *word* for a systemd unit file."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{escaped}"'

@@ -1,5 +1,4 @@
-"""Implements ``edgesdk sim``: simulates a cluster in virtual time, and compares it with an
-omniscient dispatcher."""
+"""``edgesdk sim``: simulates a cluster in virtual time and compares it with an ideal dispatcher."""
 
 from __future__ import annotations
 
@@ -28,50 +27,105 @@ _SHORTEST_GOSSIP_S = 0.1
 
 
 def sim(
-    nodes: Annotated[Whole, Option(help="Cameras, each a node. [64]")] = None,
-    load: Annotated[Number, Option(help="Work over the pooled capacity. [0.9]")] = None,
-    seed: Annotated[Whole, Option(help="Seed of the random numbers. [1]")] = None,
-    case: Annotated[str, Option(metavar="CASE", help="A named variation.")] = "reference",
-    oracle: Annotated[bool, Option(help="Run the omniscient dispatcher too.")] = True,
-    duration: Annotated[Number, duration_option(help="Seconds. [40]")] = None,
+    nodes: Annotated[
+        Whole, Option(metavar="N", help="Number of nodes, each with one camera. Default: 64.")
+    ] = None,
+    load: Annotated[
+        Number,
+        Option(metavar="X", help="Offered load as a fraction of total capacity. Default: 0.9."),
+    ] = None,
+    seed: Annotated[Whole, Option(metavar="N", help="Random seed. Default: 1.")] = None,
+    case: Annotated[
+        str, Option(metavar="CASE", help="Named scenario; see the list above.")
+    ] = "reference",
+    oracle: Annotated[
+        bool, Option(help="Also run an omniscient dispatcher for comparison.")
+    ] = True,
+    duration: Annotated[
+        Number, duration_option(help="Simulated time in seconds. Default: 40.")
+    ] = None,
     warm_up: Annotated[
-        Number, duration_option(help="Seconds at the start that do not count. [4]")
+        Number, duration_option(help="Initial seconds excluded from the results. Default: 4.")
     ] = None,
     deadline: Annotated[
-        Number, duration_option(unit="ms", help="In ms after the oldest capture. [1000]")
+        Number,
+        duration_option(
+            unit="ms", help="Deadline in ms after a group's oldest frame. Default: 1000."
+        ),
     ] = None,
-    group: Annotated[Whole, Option(help="Frames in a group. [4]")] = None,
-    fps: Annotated[Number, Option(help="Frames a second of a camera. [15]")] = None,
-    frame_bytes: Annotated[Whole, Option(help="Bytes of a frame on the wire. [60000]")] = None,
-    nic: Annotated[Number, Option(help="Mb/s of a node's link. [100]")] = None,
+    group: Annotated[Whole, Option(metavar="N", help="Frames per group. Default: 4.")] = None,
+    fps: Annotated[
+        Number, Option(metavar="X", help="Frames per second per camera. Default: 15.")
+    ] = None,
+    frame_bytes: Annotated[
+        Whole, Option(metavar="N", help="Bytes per frame on the network. Default: 60000.")
+    ] = None,
+    nic: Annotated[
+        Number, Option(metavar="X", help="Link speed of a node in Mb/s. Default: 100.")
+    ] = None,
     latency: Annotated[
-        Number, duration_option(unit="ms", help="One-way latency in ms. [1]")
+        Number, duration_option(unit="ms", help="One-way latency in ms. Default: 1.")
     ] = None,
-    region: Annotated[Whole, Option(help="Nodes of a switch, cell or uplink. [16]")] = None,
-    radio: Annotated[Number, Option(help="Mb/s of a region's shared air; 0: wired. [0]")] = None,
-    uplink: Annotated[Number, Option(help="Mb/s of a region's uplink; 0: no limit. [0]")] = None,
+    region: Annotated[
+        Whole,
+        Option(metavar="N", help="Nodes per region (switch, radio cell or uplink). Default: 16."),
+    ] = None,
+    radio: Annotated[
+        Number,
+        Option(metavar="X", help="Shared radio bandwidth per region in Mb/s. Default: 0 (wired)."),
+    ] = None,
+    uplink: Annotated[
+        Number,
+        Option(metavar="X", help="Uplink bandwidth per region in Mb/s. Default: 0 (unlimited)."),
+    ] = None,
     behind_data: Annotated[
         bool | None,
-        Option("--behind-data/--fair-queues", help="Send control messages behind frames."),
+        Option("--behind-data/--fair-queues", help="Queue control messages behind frames."),
     ] = None,
-    burst: Annotated[Number, duration_option(help="Mean seconds of a burst of motion. [8]")] = None,
-    duty: Annotated[Number, Option(help="Share of the time with motion. [0.4]")] = None,
-    correlation: Annotated[Number, Option(help="Cameras with their region's bursts. [0]")] = None,
-    diurnal: Annotated[Number, Option(help="Swing of the duty over a minute. [0]")] = None,
-    crash_share: Annotated[Number, Option(help="Nodes that crash at once. [0]")] = None,
-    crash_at: Annotated[Number, duration_option(help="Second at which they crash. [20]")] = None,
-    crashes: Annotated[Number, Option(help="Random crashes of a node per minute. [0]")] = None,
+    burst: Annotated[
+        Number, duration_option(help="Mean length of a motion burst in seconds. Default: 8.")
+    ] = None,
+    duty: Annotated[
+        Number, Option(metavar="X", help="Fraction of the time with motion. Default: 0.4.")
+    ] = None,
+    correlation: Annotated[
+        Number,
+        Option(
+            metavar="X", help="Fraction of cameras that follow their region's bursts. Default: 0."
+        ),
+    ] = None,
+    diurnal: Annotated[
+        Number,
+        Option(
+            metavar="X",
+            help="Amplitude of the duty's variation over a one-minute cycle. Default: 0.",
+        ),
+    ] = None,
+    crash_share: Annotated[
+        Number, Option(metavar="X", help="Fraction of nodes that crash together. Default: 0.")
+    ] = None,
+    crash_at: Annotated[
+        Number, duration_option(help="Time of that crash in seconds. Default: 20.")
+    ] = None,
+    crashes: Annotated[
+        Number, Option(metavar="X", help="Random crashes per node per minute. Default: 0.")
+    ] = None,
     repair: Annotated[
-        Number, duration_option(help="Seconds a crash lasts; 0: for good. [0]")
+        Number, duration_option(help="Seconds until a crashed node returns. Default: 0 (never).")
     ] = None,
     shift_at: Annotated[
-        Number, duration_option(help="Second of the model shift; 0: none. [0]")
+        Number,
+        duration_option(
+            help="Time in seconds at which demand shifts between models. Default: 0 (never)."
+        ),
     ] = None,
     gossip: Annotated[
-        Number, duration_option(help="Seconds between digests; 0: its own. [0]")
+        Number,
+        duration_option(help="Seconds between gossip digests. Default: 0 (the policy's interval)."),
     ] = None,
     accuracy: Annotated[
-        Number, Option(help="Let busy nodes be less exact too, down to this accuracy, such as 0.8.")
+        Number,
+        Option(metavar="X", help="Allow graceful degradation down to this accuracy, such as 0.8."),
     ] = None,
     as_json: Json = False,
     policy: sim_deprecated.Policies = None,
@@ -82,11 +136,15 @@ def sim(
     zones: sim_deprecated.Zones = sim_deprecated.ZONES,
     timing: sim_deprecated.Timing = False,
 ) -> None:
-    """Simulate a cluster of cameras in virtual time, by the balancer and scheduler that ship.
+    """Simulate a cluster in virtual time with the real balancer and scheduler.
 
-    Equal arguments give equal figures. Cases: reference, radio50, radio150, nic10, nic20,
-    uplink100, latency20, latency50, frame250, deadline05, group8, overload13, crash10, crashes,
-    shift, regional, diurnal, everywhere, queued.
+    The same arguments always give the same results. Cases: reference, radio50, radio150, nic10,
+    nic20, uplink100, latency20, latency50, frame250, deadline05, group8, overload13, crash10,
+    crashes, shift, regional, diurnal, everywhere, queued.
+
+    \b
+    Example:
+      edgesdk sim --nodes 16 --load 0.8
     """
     given = {
         "nodes": nodes, "load": load, "seed": seed, "duration_s": duration, "warm_up_s": warm_up,
@@ -154,7 +212,7 @@ def _show(document: SimDocument) -> None:
         f"{document.seconds:.1f} s; service times x {document.scale:.3f}",
         highlight=False,
     )
-    # In the place of a figure that is nearly always 0: more columns do not fit a terminal.
+    # Accuracy replaces a column that is nearly always 0, so that the table fits a terminal.
     ladders = any(found.policy == "ladders" for found in document.policies)
     table = Table(box=None, padding=(0, 1, 0, 0))
     for name in ("policy", "goodput", "p10", "worst", "p99 ms", "B/s", "max", "KB/s", "offloaded",
@@ -178,10 +236,10 @@ def _show(document: SimDocument) -> None:
     if document.decision_us is not None:
         out.print(f"the balancer's median decision time: {document.decision_us:.0f} us")
     out.print(
-        "goodput: frames whose results came in time; p10: of the camera that is better than a "
-        "tenth of all; worst: of the model served worst; B/s: control bytes a node; max: of the "
-        "busiest node; KB/s: frames sent a node; offloaded: groups served by a peer; loads: models "
-        "loaded; repeated: results that came twice; accuracy: goodput, each frame counted by how "
-        "exact its result is",
+        "goodput: fraction of frames that met their deadline; p10: goodput of the "
+        "10th-percentile camera; worst: goodput of the worst-served model; B/s: control traffic "
+        "per node; max: control traffic of the busiest node; KB/s: frame traffic per node; "
+        "offloaded: fraction of groups served by a peer; loads: model loads; repeated: "
+        "duplicate results; accuracy: goodput weighted by each result's accuracy",
         style="dim",
     )

@@ -1,4 +1,4 @@
-"""Implements the deprecated flags of ``edgesdk sim``: a fleet's day, plots and traces."""
+"""Deprecated options of ``edgesdk sim``: 24-hour fleet simulation, plots and traces."""
 
 from __future__ import annotations
 
@@ -23,12 +23,16 @@ Policies = Annotated[
     str | None,
     Option("--policy", metavar="NAME,...", help="Deprecated. Run these policies, or all."),
 ]
-Trace = Annotated[Path | None, Option("--trace", help="Deprecated. Run this recorded workload.")]
+Trace = Annotated[
+    Path | None, Option("--trace", metavar="FILE", help="Deprecated. Run this recorded workload.")
+]
 WriteTrace = Annotated[
-    Path | None, Option("--write-trace", help="Deprecated. Record the workload in this file.")
+    Path | None,
+    Option("--write-trace", metavar="FILE", help="Deprecated. Record the workload in this file."),
 ]
 Plot = Annotated[
-    Path | None, Option("--plot", help="Deprecated. Plot goodput sweeps into this folder.")
+    Path | None,
+    Option("--plot", metavar="DIR", help="Deprecated. Plot goodput sweeps into this folder."),
 ]
 FleetDay = Annotated[
     bool, Option("--day", help="Deprecated. Simulate 24 h of a cloud fleet instead.")

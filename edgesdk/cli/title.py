@@ -1,4 +1,4 @@
-"""Sets the process title, which ``ps`` shows to every user of the machine."""
+"""Hides credentials in the process's command line, which ``ps`` shows to every local user."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ _ARG_START, _ARG_END = 45, 46  # fields 48 and 49 of proc(5), of those after the
 
 
 def conceal_arguments() -> None:
-    """Overwrites credentials in the process's own command line; where that cannot be, it stays.
+    """Overwrites credentials in the process's own command line, if possible.
 
-    Linux only. ``sys.argv`` is another copy, and left alone.
+    Linux only. ``sys.argv`` is a separate copy and is not changed.
     """
     import ctypes
 
@@ -25,7 +25,7 @@ def conceal_arguments() -> None:
             return
         words = [_concealed(word.decode(errors="surrogateescape")) for word in shown.split(b"\0")]
         concealed = "\0".join(words).encode(errors="surrogateescape")
-        # The last byte stays zero: the kernel would else read on, into the environment.
+        # The last byte must stay zero, or the kernel would read on into the environment.
         concealed = concealed[: len(shown) - 1].ljust(len(shown), b"\0")
         ctypes.memmove(start, concealed, len(concealed))
 
@@ -33,7 +33,7 @@ def conceal_arguments() -> None:
 def _concealed(word: str) -> str:
     from edgesdk.redaction import redact, redact_url
 
-    # A URL in an argument goes to the argument's end, whatever signs its password has.
+    # A URL extends to the end of the argument, whatever characters its password contains.
     name, equals, url = word.partition("=")
     if equals and "://" in url and "://" not in name:
         return f"{redact(name)}={redact_url(url)}"

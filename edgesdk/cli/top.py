@@ -1,4 +1,4 @@
-"""Implements ``edgesdk top``: shows live what the boxes do, until Ctrl-C."""
+"""``edgesdk top``: shows the live status of a detector pool or cluster."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 _EVERY_S = 1.0
 _ASK_S = 3.0
 _CAUSES = {
-    "busy": "no box had time",
-    "loading": "the model was being loaded",
+    "busy": "no node had capacity",
+    "loading": "the model was loading",
     "failed": "the model failed: see the log",
-    "no model": "no model had been sent",
-    "malformed": "could not be read",
+    "no model": "no model was uploaded",
+    "malformed": "invalid request",
 }
 
 
@@ -42,14 +42,23 @@ def top(
     duration: Annotated[
         float | None,
         duration_option(
-            "--duration", help="End after this time; default: 1s in a pipe, else never."
+            "--duration",
+            help="Exit after this time. Default: 1s in a pipe, otherwise run until Ctrl-C.",
         ),
     ] = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the last state as one JSON document.")
     ] = False,
 ) -> None:
-    """Show the boxes that detect for a recorder, live; with --bundle or --peer any cluster."""
+    """Show live load, throughput and empty responses of the detector pool.
+
+    With --bundle or --peer, shows the nodes of any cluster instead.
+
+    \b
+    Example:
+      edgesdk top
+      edgesdk top --bundle site/operator.bundle
+    """
     from rich.console import Console
     from rich.live import Live
 
@@ -58,12 +67,12 @@ def top(
 
     look = look_at_pool if bundle is None and not peer else _look_at_cluster(bundle, peer)
     if duration is None and not sys.stdout.isatty():
-        duration = _EVERY_S  # the first look at a joined box only has it ask the others
+        duration = _EVERY_S  # on a joined node, the first request only triggers a status fetch
     end = None if duration is None else time.monotonic() + duration
     console = Console(stderr=as_json, highlight=False)
     document, shown = look()
     with (
-        suppress(KeyboardInterrupt),  # its normal end
+        suppress(KeyboardInterrupt),  # the normal way to exit
         Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False) as live,
     ):
         while True:
@@ -111,26 +120,26 @@ def look_at_pool() -> tuple[PoolDocument, RenderableType]:
         found = msgspec.json.decode(answer.content, type=PoolDocument)
     except httpx.HTTPError:
         raise UsageError(
-            "neither edgesdk serve nor edgesdk join runs on this machine; another cluster is shown "
-            "with --bundle FILE"
+            "neither edgesdk serve nor edgesdk join is running on this machine; to show another "
+            "cluster, use --bundle FILE"
         ) from None
     except msgspec.DecodeError:
-        raise UsageError(f"{url} is not answered by this version of edgesdk") from None
+        raise UsageError(f"the server at {url} is not this version of edgesdk") from None
     if found.pool is None:
-        return found, Text(f"{found.node} has joined and looks for the machine of edgesdk serve")
+        return found, Text(f"{found.node} has joined and is searching for the edgesdk serve node")
     return found, pool_table(found.pool)
 
 
 def pool_table(pool: PoolView) -> RenderableType:
-    """Draws the boxes, who asks them, and what is missing."""
+    """Renders the pool's nodes, clients and empty responses."""
     parts: list[RenderableType] = [_headline(pool), "", _boxes(pool)]
     if pool.unheard:
-        parts.insert(1, Text(f"Home Assistant is told nothing: {pool.unheard}", style="bold red"))
+        parts.insert(1, Text(f"Cannot publish to Home Assistant: {pool.unheard}", style="bold red"))
     if pool.clients:
         parts += ["", _clients(pool)]
     if pool.nothing:
         causes = (f"{n} {cause} ({_CAUSES.get(cause, cause)})" for cause, n in pool.nothing.items())
-        parts += ["", Text("Answered with nothing: " + ", ".join(causes))]
+        parts += ["", Text("Empty responses: " + ", ".join(causes))]
     if pool.lost_per_second >= 1:
         parts += ["", _advice(pool)]
     return Group(*parts)
@@ -138,11 +147,11 @@ def pool_table(pool: PoolView) -> RenderableType:
 
 def _headline(pool: PoolView) -> Text:
     if pool.blind:
-        return Text(f"Detection is blind: {pool.blind}", style="bold red")
+        return Text(f"Detection unavailable: {pool.blind}", style="bold red")
     present = sum(not box.away for box in pool.boxes)
-    line = Text(f"{present} box{'es' * (present != 1)}", style="bold")
+    line = Text(f"{present} node{'s' * (present != 1)}", style="bold")
     if pool.model:
-        line.append(f" · {pool.per_second:.0f} detections a second of {pool.possible:.0f} possible")
+        line.append(f" · {pool.per_second:.0f} detections per second, capacity {pool.possible:.0f}")
     else:
         line.append(" · waiting for the first request", style="not bold")
     if pool.in_time is not None:
@@ -151,7 +160,7 @@ def _headline(pool: PoolView) -> Text:
 
 
 def _boxes(pool: PoolView) -> Table:
-    table = _table("box", "load", "a second", "possible", "devices")
+    table = _table("node", "load", "per second", "capacity", "devices")
     for box in pool.boxes:
         words = ", ".join(box.devices) + " (emulated)" * box.emulated
         if box.loading:
@@ -171,7 +180,7 @@ def _boxes(pool: PoolView) -> Table:
 
 
 def _clients(pool: PoolView) -> Table:
-    table = _table("who asks", "a second", "answered", "nothing", "model")
+    table = _table("client", "per second", "answered", "empty", "model")
     for client in pool.clients:
         table.add_row(
             Text(client.name, style="bold"),
@@ -187,7 +196,7 @@ def _table(*columns: str) -> Table:
     """Returns a table whose last column takes the rest of the line, and is cut there."""
     table = Table(box=None, header_style="dim", pad_edge=False, expand=True)
     for name in columns:
-        figure = name in ("a second", "possible", "answered", "nothing")
+        figure = name in ("per second", "capacity", "answered", "empty")
         table.add_column(
             name,
             justify="right" if figure else "left",
@@ -199,9 +208,9 @@ def _table(*columns: str) -> Table:
 
 
 def _advice(pool: PoolView) -> Text:
-    line = Text(f"{pool.lost_per_second:.0f} requests a second are lost.", style="bold yellow")
+    line = Text(f"{pool.lost_per_second:.0f} requests per second are dropped.", style="bold yellow")
     if pool.one_more:
-        line.append(" One more box would bring, a second:", style="not bold")
+        line.append(" One more node would add, in detections per second:", style="not bold")
         for devices, rate in sorted(pool.one_more.items(), key=lambda item: -item[1]):
             line.append(f"\n  +{rate:.0f}  {devices}", style="not bold")
     return line

@@ -22,7 +22,9 @@ _ADDRESS = re.compile(rf"{_URL}.*?(?=: |:?$)", re.IGNORECASE | re.MULTILINE)
 _MENTION = re.compile(
     rf"{_URL}|\b(?:file|gst|v4l2|ring|synthetic):\S|\bthe camera(?:[;,]\S|[^:]*: )", re.IGNORECASE
 )
-_STATUS = re.compile(r"the (?:server|camera) says: ([1-5]\d\d)\b|\(([45]\d\d)\)(?=$|[,;])")
+_STATUS = re.compile(
+    r"the (?:server|camera) (?:says|responded): ([1-5]\d\d)\b|\(([45]\d\d)\)(?=$|[,;])"
+)
 _STATUSES = {
     "401": "the camera's credentials are missing or wrong (401)",
     "403": "the camera denies access (403)",

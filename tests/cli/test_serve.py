@@ -49,7 +49,7 @@ def test_a_port_that_is_taken_costs_no_token_and_another_is_chosen_as_told(
 
         write_config(file.parent, **ours)
         told = refusal()
-        assert f"another program has TCP port {port}" in told
+        assert f"another program is using TCP port {port}" in told
         pasted = re.search(r"printf '(.*)' >> (.*)", told)
         assert pasted is not None
         assert pasted[2] == str(file)

@@ -33,8 +33,8 @@ def shown(pool: PoolView) -> str:
 
 def test_it_says_what_is_lost_why_and_what_one_more_box_brings() -> None:
     text = shown(POOL)
-    assert "1 box · 39 detections a second of 40 possible · 90.0% in time" in text
-    assert "100 busy (no box had time)" in text
+    assert "1 node · 39 detections per second, capacity 40 · 90.0% in time" in text
+    assert "100 busy (no node had capacity)" in text
     assert "12 requests a second are lost" in text
     assert "+40  Intel N100" in text
     assert "it has left" in text
@@ -48,5 +48,5 @@ def test_a_long_reason_leaves_the_names_whole() -> None:
 
 def test_blindness_comes_first_and_then_that_nobody_hears_of_it() -> None:
     blind, unheard, *_ = shown(PoolView(blind="no box has yolo", unheard="no broker")).splitlines()
-    assert blind == "Detection is blind: no box has yolo"
-    assert unheard == "Home Assistant is told nothing: no broker"
+    assert blind == "Detection unavailable: no box has yolo"
+    assert unheard == "Cannot publish to Home Assistant: no broker"

@@ -206,7 +206,7 @@ def test_why_looks_into_recordings_of_others_too(
     )
     app, theirs = f"{tmp_path / 'app.py'}:dark", tmp_path / "theirs"
     why("door", "2026-12-17T15:26:07Z", "0.5,0.4", apps=[app], history=theirs)
-    assert "lost it  filter" in capsys.readouterr().out
+    assert "lost     filter" in capsys.readouterr().out
 
 
 def test_a_killed_recording_lacks_one_picture_at_most(

@@ -79,7 +79,7 @@ def test_people_are_shown_machines_cost_and_bound(in_process: Command) -> None:
     code, out, _ = in_process("plan", SCENARIOS, "--scenario", "C")
     assert code == 0
     words = " ".join(out.split())
-    assert "$0.627 an hour; no plan costs less than $0.627: optimal, proven" in words
+    assert "$0.627 per hour; no plan costs less than $0.627: optimal, proven" in words
 
 
 @pytest.mark.parametrize(

@@ -97,7 +97,7 @@ def agents_of(folder: Path):
 def test_sigterm_ends_it_soon_with_a_summary_and_no_agent_is_left(site_of_one):
     folder = site_of_one / "agents"
     with manage(site_of_one, "--folder", str(folder)) as process:
-        wait_for_words(process, "all 2 streams have their machine")
+        wait_for_words(process, "all 2 streams are assigned to a machine")
         assert len(agents_of(folder)) == 1
         process.send_signal(signal.SIGTERM)
         out, err = process.communicate(timeout=PATIENCE)
@@ -111,7 +111,7 @@ def test_sigterm_ends_it_soon_with_a_summary_and_no_agent_is_left(site_of_one):
 def test_killed_it_leaves_no_agent_behind(site_of_one):
     folder = site_of_one / "agents"
     with manage(site_of_one, "--folder", str(folder)) as process:
-        wait_for_words(process, "all 2 streams have their machine")
+        wait_for_words(process, "all 2 streams are assigned to a machine")
         assert len(agents_of(folder)) == 1
         process.kill()
     wait_for(lambda: not agents_of(folder))
@@ -129,7 +129,7 @@ def test_begun_again_on_a_clusters_nodes_it_moves_nothing(site):
         runs = []
         for _ in range(2):
             with manage(site, *words) as process:
-                wait_for_words(process, "all 2 streams have their machine")
+                wait_for_words(process, "all 2 streams are assigned to a machine")
                 process.send_signal(signal.SIGINT)
                 out, _ = process.communicate(timeout=PATIENCE)
             runs.append(json.loads(out))
