@@ -223,7 +223,7 @@ class _Examination:
             if "a codec" in str(error):
                 advice = "choose H.264 or H.265 in the camera's settings"
             elif "'text/html'" in str(error):
-                advice = "this is a web page; the stream has a different path: see below"
+                advice = "this is a web page; the stream has another path: see below"
             elif "answer in RTSP" in str(error):
                 self._other_path = False
                 advice = (

@@ -68,7 +68,7 @@ def test_doctor_without_a_backend_ends_with_4_and_says_why(in_process, monkeypat
     assert (absent["name"], absent["available"]) == ("absent", False)
     assert all("EDGESDK_BACKENDS" in b["detail"] for b in others)
     _, told, errors = in_process("doctor")
-    assert "No model can run" in told
+    assert "Models cannot run" in told
     assert "Traceback" not in errors
 
 
@@ -94,16 +94,16 @@ def test_a_coral_stick_is_followed_from_its_port_to_an_inference(tmp_path, vendo
     assert found.next_step == "install libedgetpu1-std"
     aborts = {"coral": "its devices cannot be listed: SIGABRT; next: "}
     (found,) = check_accelerators(tmp_path, aborts, {"coral": []})
-    assert ("SIGABRT" in found.detail, "plug it in again" in found.next_step) == (True, True)
+    assert ("SIGABRT" in found.detail, "reconnect it" in found.next_step) == (True, True)
     (found,) = check_accelerators(tmp_path, {}, {"coral": []})
     assert "does not list it" in found.detail
     (found,) = check_accelerators(tmp_path, {}, {"coral": ["usb:0"]})
-    assert (found.state, "no model here has a variant" in found.detail) == ("ok", True)
+    assert (found.state, "no installed model has a variant" in found.detail) == ("ok", True)
     ran = {"device": "usb:0", "milliseconds": 7.25, "difference": 0.001}
     trial = VerifyResult("ssd_edgetpu.tflite", "coral", "agrees", **ran)
     (found,) = check_accelerators(tmp_path, {}, {"coral": ["usb:0"]}, [trial])
     assert found.detail.endswith(
-        "coral:usb:0 runs ssd_edgetpu.tflite in 7.2 ms, as the processor does"
+        "coral:usb:0 runs ssd_edgetpu.tflite in 7.2 ms, with the same result as the CPU"
     )
     busy = VerifyResult("ssd_edgetpu.tflite", "coral", "failed", "does not open", device="usb:1")
     sticks = {"coral": ["usb:0", "usb:1"]}

@@ -35,7 +35,7 @@ def test_it_says_what_is_lost_why_and_what_one_more_box_brings() -> None:
     text = shown(POOL)
     assert "1 node · 39 detections per second, capacity 40 · 90.0% in time" in text
     assert "100 busy (no node had capacity)" in text
-    assert "12 requests a second are lost" in text
+    assert "12 requests per second are dropped" in text
     assert "+40  Intel N100" in text
     assert "it has left" in text
 

@@ -207,7 +207,7 @@ def test_cluster_top_shows_the_cluster_of_the_operators_folder(in_process, monke
     monkeypatch.setattr("edgesdk.cli.top.status_collector", mock_collector)
     code, out, err = in_process("cluster", "top", "--duration", 0.01)
     assert (code, asked) == (0, [(Path("site/operator.bundle"), None)])
-    assert "0 members, goodput 50.0%" in out
+    assert "0 nodes, goodput 50.0%" in out
     assert "use edgesdk top" in err
 
 

@@ -81,7 +81,7 @@ def test_a_node_that_is_off_makes_the_answer_partial(
         query(SQL, then="SELECT sum(n) AS n FROM rows", as_json=True, **site.options())
     said = capsys.readouterr()
     assert (exited.value.exit_code, said.out) == (1, '{"n":1}\n')
-    assert "the answer is partial; it lacks south\n" in said.err
+    assert "the result is partial; it lacks south\n" in said.err
     with pytest.raises(HistoryError, match="may still hold recordings of door: south"):
         forget("door", "100y", "now", **site.options())
     assert (north.exists(), south.exists()) == (False, True)
