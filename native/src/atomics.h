@@ -1,13 +1,13 @@
-/* atomics.h - every place where the order of memory accesses matters, and what it promises.
+/* atomics.h - all memory accesses whose ordering matters, and the guarantee of each.
  *
- * Each function is one ordering site with a number. -DEDGE_WEAKEN=n builds a mutant in which site n
- * is relaxed; native/tests/mutants.py demands that a test or the Spin model notices, or that the
- * reason it cannot is written here. "Pairs with" names the site on the other side.
+ * Each function is one numbered ordering site. -DEDGE_WEAKEN=n builds a mutant in which site n is
+ * relaxed. native/tests/mutants.py requires that a test or the Spin model detects each mutant, or
+ * that a comment here explains why none can. "Pairs with" names the matching site.
  *
- * The two store-load pairs (hold against overwrite, sleep against wake) need the single total order
- * of memory_order_seq_cst; release and acquire do not order a store before a later load.
- * They are sequentially consistent accesses and not fences because ThreadSanitizer understands
- * accesses only, and because on x86-64 the read-modify-write is then the only barrier paid.
+ * The two store-load pairs (hold versus overwrite, sleep versus wake) need the single total order
+ * of memory_order_seq_cst, because release and acquire do not order a store before a later load.
+ * They use sequentially consistent accesses instead of fences because ThreadSanitizer understands
+ * only accesses, and because on x86-64 the read-modify-write is then the only barrier.
  */
 #ifndef EDGE_ATOMICS_H
 #define EDGE_ATOMICS_H

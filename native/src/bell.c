@@ -1,3 +1,4 @@
+/* bell.c - a shared-memory notification that lets one thread wait on many rings. */
 #include "bell_segment.h"
 #include "futex.h"
 #include "shm.h"

@@ -1,4 +1,4 @@
-/* bell_segment.h - a bell as those see it who ring it. */
+/* bell_segment.h - the shared-memory layout of a bell, as used by the processes that ring it. */
 #ifndef EDGE_BELL_SEGMENT_H
 #define EDGE_BELL_SEGMENT_H
 

@@ -1,3 +1,4 @@
+/* edgesdk.c - the library's version and error messages. */
 #include <edgesdk/edgesdk.h>
 
 #include <errno.h>

@@ -1,3 +1,4 @@
+/* futex.c - wrappers for the futex system call. */
 #include "futex.h"
 
 #include <errno.h>

@@ -1,4 +1,4 @@
-/* futex.h - sleep on a word in shared memory, and wake who sleeps. */
+/* futex.h - wait on a word in shared memory, and wake its waiters. */
 #ifndef EDGE_FUTEX_H
 #define EDGE_FUTEX_H
 

@@ -1,5 +1,5 @@
-/* A results ring is a ring of another kind, whose frames are records. The handles are the ring's
- * own under another name, so that nothing more has to be allocated. */
+/* results.c - a ring whose slots hold result records instead of frames. Its handles are ring
+ * handles cast to another type, which avoids an extra allocation. */
 #include "ring_layout.h"
 
 #include <edgesdk/results.h>

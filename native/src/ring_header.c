@@ -1,3 +1,4 @@
+/* ring_header.c - creates and validates a ring's header, and maps its segment. */
 #include "futex.h"
 #include "ring_layout.h"
 

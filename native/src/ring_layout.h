@@ -1,12 +1,13 @@
-/* ring_layout.h - what a ring's segment looks like, the same on every machine.
+/* ring_layout.h - the layout of a ring's segment, which is the same on every platform.
  *
- *     0       header     written once; readers copy it and check the copy
- *     4096    control    what readers write: their places, and who sleeps
- *     12288   state      what the writer writes: head, trail, slot descriptors
+ *     0       header     written once; readers copy it and validate the copy
+ *     4096    control    written by readers: their entries, and which of them are waiting
+ *     12288   state      written by the writer: head, trail, slot descriptors
  *     ...     frames     slots x slot_stride
  *
- * Readers map all of it read-only and `control` a second time, writable. tests/layout.golden holds
- * the offsets; a change of layout raises RING_MAJOR, an addition in reserved bytes RING_MINOR.
+ * Readers map the whole segment read-only, and `control` a second time as writable.
+ * tests/layout.golden records the offsets. Increment RING_MAJOR for a layout change, and RING_MINOR
+ * for an addition in reserved bytes.
  */
 #ifndef EDGE_RING_LAYOUT_H
 #define EDGE_RING_LAYOUT_H

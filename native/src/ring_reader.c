@@ -1,3 +1,4 @@
+/* ring_reader.c - the reader side of a ring: open, take, wait and release. */
 #include "bell_segment.h"
 #include "futex.h"
 #include "ring_layout.h"

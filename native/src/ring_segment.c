@@ -1,5 +1,4 @@
-/* How a writer comes by its segment: makes it, takes over a dead writer's, moves to a larger one.
- */
+/* ring_segment.c - creates a writer's segment, reuses a dead writer's, or moves to a larger one. */
 #include "ring_writer.h"
 
 #include <errno.h>

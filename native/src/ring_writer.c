@@ -1,3 +1,4 @@
+/* ring_writer.c - the writer side of a ring: begin, commit and abort. */
 #include "ring_writer.h"
 
 #include "bell_segment.h"

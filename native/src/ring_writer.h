@@ -1,4 +1,4 @@
-/* ring_writer.h - the writer's own memory, shared between the files that make it. */
+/* ring_writer.h - the writer's private state, shared by the files that implement it. */
 #ifndef EDGE_RING_WRITER_H
 #define EDGE_RING_WRITER_H
 

@@ -1,3 +1,4 @@
+/* sched.c - creates a scheduler and registers its applications, models and streams. */
 #include "sched_state.h"
 
 #include <stdlib.h>

@@ -1,8 +1,9 @@
+/* sched_cost.c - estimates the cost of batches from their measured durations. */
 #include "sched_state.h"
 
-/* Tracks the mean and an upper quantile (63 of 64) of what a batch takes. The quantile moves by a
- * step of the current spread: up by 63/64 of it when the batch took longer, down by 1/64 when it
- * did not, so that it rests where one batch in 64 takes longer. */
+/* Tracks the mean and the 63/64 quantile of a batch's duration. The quantile moves in steps
+ * proportional to the current spread: up by 63/64 of a step if the batch took longer, and down by
+ * 1/64 otherwise. It therefore settles where one batch in 64 takes longer. */
 static void track(struct cost *c, edge_ns took)
 {
     /* One hiccup must not make the scheduler refuse work for minutes; a real change comes again. */

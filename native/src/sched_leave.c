@@ -1,7 +1,8 @@
+/* sched_leave.c - removes applications and models from a long-running scheduler. */
 #include "sched_state.h"
 
-/* What leaves a scheduler that lives for long. A free place among the models has no devices, one
- * among the applications no weight: loops over them find nothing there. */
+/* A free model entry has no devices and a free application entry has no weight, so loops over them
+ * need no special case. */
 
 int edge_sched_remove_model(struct edge_sched *s, edge_sched_model model)
 {

@@ -1,3 +1,4 @@
+/* sched_offer.c - quotes and reservations for the offers of other nodes. */
 #include "sched_state.h"
 
 #include <string.h>

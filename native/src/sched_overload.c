@@ -1,13 +1,14 @@
+/* sched_overload.c - selects a batch when not every job can meet its deadline. */
 #include "sched_state.h"
 
-/* What to run when not everything can end in time: the batch whose jobs are worth the most, less a
- * price for the device time it takes. The worth of a job comes from its stream's debt and its
- * application's boost (sched_share.c), and is half as much again if it cannot wait for the batch
- * after. Jobs that would not outlast the batch are passed over, so that an urgent head does not
- * force small batches on everyone: the window choice of Nexus (SOSP 2019) with the largest debt
- * first of Hou, Borkar and Kumar (INFOCOM 2009). The price is half of what device time has earned
- * lately: the full price leaves batches small, none at all forgets who is owed. The constants were
- * tried out on benchmarks/scheduler_policies.py. */
+/* The chosen batch maximizes the value of its jobs minus a price for its device time. A job's value
+ * comes from its stream's debt and its application's boost (sched_share.c), and is 50 % higher if
+ * it cannot wait for the following batch. Jobs whose deadline precedes the end of the batch are
+ * skipped, so that one urgent job does not force small batches on all others. This combines the
+ * window selection of Nexus (SOSP 2019) with the largest-debt-first policy of Hou, Borkar and Kumar
+ * (INFOCOM 2009). The price is half of the recent value per unit of device time: the full price
+ * keeps batches small, and no price ignores the debts. The constants were tuned with
+ * benchmarks/scheduler_policies.py. */
 
 #define WORTH_BASE (4 * ONE)
 #define HUNGRY (5 * ONE) /* without service for so many of the jobs it was owed */

@@ -1,3 +1,4 @@
+/* sched_pick.c - selects the next batch for a device. */
 #include "sched_state.h"
 
 /* Drops the jobs at the top of a heap that no device could end in time, even if it were free. */

@@ -1,10 +1,11 @@
+/* sched_plan.c - maintains the schedule that guarantees the deadlines of reserved jobs. */
 #include "sched_state.h"
 
-/* Promised jobs have a certificate: for each device a fixed sequence of planned batches in which
- * every one, started as soon as the device is free and its data are due, ends by its deadlines.
- * With the order fixed, a batch that ends early can only make the later ones earlier, so the
- * anomalies of non-preemptive EDF cannot break a promise. What is not promised may start only if
- * the device is free again by the latest instant at which the sequence still holds. */
+/* Reserved jobs have a feasibility certificate: a fixed sequence of planned batches per device.
+ * Each batch meets its deadlines if it starts as soon as the device is free and its data is due.
+ * With a fixed order, a batch that finishes early can only make later ones earlier, so the
+ * anomalies of non-preemptive EDF cannot break a reservation. An unreserved job may start only if
+ * it frees the device by the latest time at which the sequence is still feasible. */
 
 /* A reservation whose data are overdue is owed nothing until they come. */
 static bool is_void(const struct promise *p, edge_ns now)

@@ -1,3 +1,4 @@
+/* sched_queue.c - per-stream job queues, and the heaps that order streams by deadline. */
 #include "sched_state.h"
 
 #include <string.h>

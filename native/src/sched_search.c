@@ -1,8 +1,9 @@
+/* sched_search.c - searches for the best schedule when few jobs are queued. */
 #include "sched_state.h"
 
-/* With few jobs in the queue, which of them can be met is searched for: depth first over (model,
- * size of batch), within a budget of steps. The first path is that of earliest deadline first with
- * late drop, so the answer is never worse than that; with the jobs of a small node it is exact. */
+/* The search is depth-first over (model, batch size), within a step budget. Its first path is
+ * earliest deadline first with late jobs dropped, so the result is never worse than that policy.
+ * For the workload of a small node it is exact. */
 
 #define JOBS_MAX 12
 #define STEPS_MAX 1000

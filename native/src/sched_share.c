@@ -1,9 +1,10 @@
+/* sched_share.c - fair sharing between applications and streams under overload. */
 #include "sched_state.h"
 
-/* Fair shares under overload. Each live stream has a debt: a job that arrives adds the part that
- * its application is owed (keep), a job that is served takes 1 away. While everything can be
- * served, keep is 1. Otherwise the device time that live work really got, in which the efficiency
- * of the batches is contained, is divided among the applications by weighted max-min. */
+/* Each live stream has a debt. An arriving job adds the fraction that its application is entitled
+ * to (keep), and a served job subtracts 1. Without overload, keep is 1. Otherwise the device time
+ * that live jobs actually received, which reflects batching efficiency, is divided among the
+ * applications by weighted max-min fairness. */
 
 /* What is promised beyond what was served: too much favours those that fill batches well, too
  * little makes the batches small, and they then stay so. */

@@ -1,6 +1,5 @@
-/* The scheduler's state, shared by sched*.c only. Everything refers to everything by index, so that
- * a copy of the arrays is a copy of the scheduler: an offer runs the policy on one (sched_offer.c).
- */
+/* sched_state.h - the scheduler's state, private to sched*.c. All references are indices, so
+ * copying the arrays copies the scheduler. sched_offer.c tests offers on such a copy. */
 #ifndef EDGE_SCHED_STATE_H
 #define EDGE_SCHED_STATE_H
 

@@ -1,3 +1,4 @@
+/* shm.c - creates, opens and locks named segments in /dev/shm. */
 #include "shm.h"
 
 #include <errno.h>

@@ -1,4 +1,4 @@
-/* shm.h - named shared memory, its owners, and locks that the kernel drops when a process dies. */
+/* shm.h - named shared memory, its ownership, and locks that are released when a process dies. */
 #ifndef EDGE_SHM_H
 #define EDGE_SHM_H
 

@@ -1,9 +1,9 @@
-/* bell.h - one waiter for many rings.
+/* bell.h - wait on many rings with one thread.
  *
- * A process that reads hundreds of rings makes one bell and opens every ring with it and a tag of
- * its own; each commit in any of them sets the tag and rings. One thread waits and learns which
- * tags rang. Rings that coalesce are told once. Handles do not survive fork() (-EDGE_E_FORKED).
- * NULL is -EINVAL unless said.
+ * A process that reads many rings creates one bell and opens each ring with that bell and a unique
+ * tag. Every commit to one of the rings sets its tag and rings the bell. One thread waits on the
+ * bell and receives the tags that were set; repeated notifications for a tag are coalesced. Handles
+ * do not survive fork() (-EDGE_E_FORKED). A NULL argument returns -EINVAL unless stated otherwise.
  */
 #ifndef EDGESDK_BELL_H
 #define EDGESDK_BELL_H
@@ -19,23 +19,24 @@ extern "C" {
 
 typedef struct edge_bell edge_bell;
 
-/* Makes bell `name` ([a-z0-9._-], 63 characters at most) with permissions `mode` (0 means 0600);
- * *out is the caller's to close. One left by a dead process is replaced. -EBUSY: it lives;
- * -EDGE_E_NAME; -EDGE_E_OWNER another user's; -ENOSPC; -ENOMEM; -EMFILE. */
+/* Creates the bell `name` (at most 63 characters of [a-z0-9._-]) with permissions `mode` (0 means
+ * 0600). The caller must close *out. A bell left by a dead process is replaced.
+ * Errors: -EBUSY if its owner is alive, -EDGE_E_OWNER if it belongs to another user, -EDGE_E_NAME,
+ * -ENOSPC, -ENOMEM, -EMFILE. */
 EDGE_API int edge_bell_create(edge_bell **out, const char *name, uint32_t mode);
 
-/* Rings it: the waiter returns, with `tag` if that is below EDGE_BELL_TAGS, without a tag
- * otherwise. Any thread; a signal handler too; never blocks; a system call only if somebody sleeps.
- */
+/* Wakes the waiter, which receives `tag` if it is below EDGE_BELL_TAGS and no tag otherwise.
+ * Thread-safe and async-signal-safe. Never blocks, and makes a system call only if a thread is
+ * waiting. */
 EDGE_API int edge_bell_ring(edge_bell *bell, uint32_t tag);
 
-/* Waits at most `timeout` (UINT64_MAX: for ever) until it rings, or returns at once if it rang
- * since the last wait. *tags gets up to `n` tags that rang, each once; those that find no room
- * come with the next call. Returns their number; 0 if time is up, a signal came, it rang
- * without a tag, or for no reason. One thread at a time; blocks. */
+/* Blocks until the bell rings or `timeout` expires (UINT64_MAX: no timeout). Returns immediately if
+ * it has rung since the last wait. Stores up to `n` distinct tags in `tags` and returns their
+ * number; the next call returns any others. Returns 0 on timeout, on a signal, on a ring without a
+ * tag, or spuriously. Call it from one thread at a time. */
 EDGE_API int edge_bell_wait(edge_bell *bell, edge_ns timeout, uint32_t *tags, uint32_t n);
 
-/* Closes and removes the bell; NULL is allowed. Rings that still have it ring in vain. */
+/* Closes and removes the bell. NULL is allowed. Rings that still refer to it notify nobody. */
 EDGE_API void edge_bell_close(edge_bell *bell);
 /* cffi: end */
 

@@ -1,8 +1,8 @@
-/* edgesdk.h - what every part of libedgesdk uses: times, errors, version.
+/* edgesdk.h - definitions common to all of libedgesdk: time, errors and version.
  *
- * Every function that can fail returns a negative number: -errno, or one of the codes below, which
- * lie outside of errno's range. edge_strerror() names both. Nothing here writes to stderr, keeps
- * global state, or allocates unless its comment says so.
+ * Functions report failure with a negative number: -errno, or one of the codes below, which lie
+ * outside the errno range. edge_strerror() describes both. The library does not write to stderr or
+ * keep global state, and allocates memory only where documented.
  */
 #ifndef EDGESDK_EDGESDK_H
 #define EDGESDK_EDGESDK_H
@@ -16,7 +16,7 @@
 #define EDGE_API
 #endif
 
-/* One line an error of our own: name, number, text. Numbers are never reused. */
+/* The library's error codes: name, number, message. Numbers are never reused. */
 #define EDGE_ERRORS(X)                                                                             \
     X(EDGE_E_MAGIC, 4097, "not an edgesdk segment, or one that is not finished")                   \
     X(EDGE_E_VERSION, 4098, "segment of another major version")                                    \
@@ -35,14 +35,15 @@ extern "C" {
 #endif
 
 /* cffi: begin */
-/* Nanoseconds of CLOCK_MONOTONIC, unless the name says otherwise. */
+/* Nanoseconds of CLOCK_MONOTONIC, unless the variable's name indicates another clock. */
 typedef uint64_t edge_ns;
 
-/* The library's version, "MAJOR.MINOR.PATCH". Static storage; any thread, any signal handler. */
+/* Returns the version, "MAJOR.MINOR.PATCH", in static storage. Thread-safe and async-signal-safe.
+ */
 EDGE_API const char *edge_version(void);
 
-/* The text of a negative return value of this library (-errno or -EDGE_E_*). Static storage, never
- * NULL; any thread. For a number that is no error of ours or of the system: "unknown error". */
+/* Returns the message for a negative return value (-errno or -EDGE_E_*), or "unknown error" for any
+ * other number. The string is in static storage and never NULL. Thread-safe. */
 EDGE_API const char *edge_strerror(int error);
 /* cffi: end */
 

@@ -1,23 +1,30 @@
-/* ring.h - frames in shared memory: one writer, up to 32 readers, in any processes of one machine.
+/* ring.h - a shared-memory frame ring with one writer and up to 32 readers on one machine.
  *
- * A ring has a name and a few slots. The writer begins a slot, fills it in place and commits it;
- * readers take frames and release them; between commit and release nobody copies a byte, and no
- * slot that a reader holds is written. The writer never waits for a reader: a reader that is slow
- * loses the oldest frames, and sees it as a gap in the sequence numbers.
+ * A ring has a name and a few slots. The writer begins a slot, fills it in place and commits it.
+ * Readers take frames and release them. Frames are never copied, and a slot is never overwritten
+ * while a reader holds it. The writer does not wait for readers: a slow reader loses the oldest
+ * frames and sees a gap in the sequence numbers.
  *
- * Who dies gives back what it had: the kernel drops the locks by which writer and readers are
- * known, the next begin() or take() frees their slots, the next writer goes on with the next
- * sequence number and a higher epoch. A frame larger than the slots moves the ring to a new segment
- * under the same name; readers get the frames that are left, then -ESTALE, and open the name again.
+ * Crash recovery: when a process dies, the kernel drops the locks that identify it as the writer or
+ * a reader, and the next begin() or take() frees its slots. The next writer continues with the next
+ * sequence number and a higher epoch.
  *
- * Threads: one thread at a time for a writer, and for open, take, wait and close of a reader;
- * edge_ring_release() and edge_ring_retain() from any thread. Signals: take, release, retain and
- * abort may be called in a handler (of the one thread). Handles do not survive fork(): every call
- * in the child is -EDGE_E_FORKED, and while such a child lives without exec() or closing them the
- * parent's locks live; spawn workers instead. Pointers must not be NULL unless said: -EINVAL.
+ * Resizing: a frame larger than the slots moves the ring to a new segment with the same name.
+ * Readers receive the remaining frames, then -ESTALE, and must reopen the ring.
  *
- * Trust: the users who may write the segment (its mode; 0600 by default) trust one another. They
- * can truncate it, which ends its users by SIGBUS. Names: 1 to 63 characters of [a-z0-9._-].
+ * Threads: use a writer from one thread at a time, and likewise a reader's open, take, wait and
+ * close. Any thread may call edge_ring_release() and edge_ring_retain(). take, release, retain and
+ * abort may be called from a signal handler on the handle's thread.
+ *
+ * fork(): every call on an inherited handle returns -EDGE_E_FORKED. The child also keeps the
+ * parent's locks alive until it exits, calls exec() or closes the handles, so spawn workers
+ * instead.
+ *
+ * Trust: all users who can write the segment (mode 0600 by default) must trust each other. Any of
+ * them can truncate it, which kills the processes that use it with SIGBUS.
+ *
+ * Names have 1 to 63 characters of [a-z0-9._-]. A NULL pointer returns -EINVAL unless stated
+ * otherwise.
  */
 #ifndef EDGESDK_RING_H
 #define EDGESDK_RING_H
@@ -34,8 +41,8 @@ extern "C" {
 #define EDGE_RING_SLOTS_MAX 64
 #define EDGE_RING_READERS_MAX 32
 
-/* What the bytes of a frame are. Planes follow one another; NV12 and I420 have height * 3 / 2 rows
- * of `stride` bytes (I420: chroma rows of stride / 2). JPEG has no stride. */
+/* Pixel formats. Planes are contiguous. NV12 and I420 have height * 3 / 2 rows of `stride` bytes
+ * (I420 chroma rows have stride / 2 bytes). JPEG has no stride. */
 enum edge_format {
     EDGE_FORMAT_BGR = 1,
     EDGE_FORMAT_RGB = 2,
@@ -53,145 +60,163 @@ enum edge_colour_space {
 };
 enum edge_colour_range { EDGE_RANGE_UNKNOWN = 0, EDGE_RANGE_LIMITED = 1, EDGE_RANGE_FULL = 2 };
 
-/* A frame, as begin() and take() fill it. `data` lies in the segment: writable after begin() until
- * commit() or abort(), read-only after take() until release(). The writer sets everything from
- * `bytes` to `qp` before commit(); what it leaves at 0 (qp: -1) is unknown. */
+/* A frame descriptor, filled in by begin() and take(). `data` points into the segment. It is
+ * writable from begin() until commit() or abort(), and read-only from take() until release(). The
+ * writer sets the fields from `bytes` to `qp` before commit(); 0 (for qp, -1) means unknown. */
 typedef struct edge_frame {
     void *data;
-    uint64_t bytes;           /* of data; at most what begin() was asked for */
+    uint64_t bytes;           /* size of data; at most the size passed to begin() */
     uint64_t capture_mono_ns; /* CLOCK_MONOTONIC */
-    uint64_t capture_utc_ns;  /* since 1970 */
+    uint64_t capture_utc_ns;  /* since the Unix epoch */
     uint32_t width;           /* pixels */
     uint32_t height;          /* pixels */
-    uint32_t stride;          /* bytes a row of the first plane */
+    uint32_t stride;          /* bytes per row of the first plane */
     uint32_t format;          /* enum edge_format */
     uint32_t colour_space;    /* enum edge_colour_space */
     uint32_t colour_range;    /* enum edge_colour_range */
-    uint32_t frame_rate_mhz;  /* frames in 1,000 s */
+    uint32_t frame_rate_mhz;  /* frames per 1,000 seconds */
     int32_t qp;               /* mean quantisation parameter of the codec, -1 unknown */
     uint64_t sequence;        /* from 1; set by commit() */
-    uint32_t epoch;           /* which writer of this ring, from 1; set by commit() */
-    uint32_t slot;            /* the library's; do not change */
+    uint32_t epoch;           /* number of the ring's writer, from 1; set by commit() */
+    uint32_t slot;            /* internal; do not modify */
 } edge_frame;
 
-/* All zero but slot_bytes means the defaults. */
+/* Only slot_bytes is required. Zero selects the default for the other fields. */
 typedef struct edge_ring_config {
-    uint64_t slot_bytes; /* of the largest frame expected; a larger one later moves the ring */
-    uint32_t slots;      /* 3 to 64; 0 means 4. Rule: fps x seconds a frame is held + 2 */
+    uint64_t slot_bytes; /* size of the largest expected frame; a larger one moves the ring */
+    uint32_t slots;      /* 3 to 64; 0 means 4. Use FPS x seconds that a frame is held + 2 */
     uint32_t max_holds;  /* frames one reader may hold at a time; 0 means slots - 1 - max_begun */
-    uint32_t max_begun;  /* frames begun at a time (buffers queued to a camera driver); 0 means 1 */
-    uint32_t mode;       /* permissions, of 0660; 0 means 0600 */
+    uint32_t max_begun;  /* concurrently begun frames (e.g. queued driver buffers); 0 means 1 */
+    uint32_t mode;       /* permissions, a subset of 0660; 0 means 0600 */
 } edge_ring_config;
 
 typedef struct edge_ring_writer edge_ring_writer;
 typedef struct edge_ring_reader edge_ring_reader;
 
-/* Becomes the writer of ring `name`; *out is the caller's to close. A segment that a former writer
- * left and that fits `config` is continued (readers stay attached) and gets its mode; one that does
- * not fit is replaced, and sequence numbers go on; one that is broken is replaced and numbers begin
- * at 1.
- * Allocates memory and prefaults the segment (slots x slot_bytes of /dev/shm): milliseconds.
- * -EDGE_E_WRITER another writer lives; -EDGE_E_NAME; -EDGE_E_OWNER the name belongs to another
- * user; -EINVAL config; -ENOSPC /dev/shm is full; -ENOMEM; -EMFILE. */
+/* Opens the ring `name` for writing. The caller must close *out.
+ *
+ * A segment left by a previous writer is reused if it matches `config`: it gets the new mode, and
+ * its readers stay attached. A segment that does not match is replaced, and sequence numbers
+ * continue. A corrupt segment is replaced, and sequence numbers restart at 1. Allocates memory and
+ * prefaults the segment (slots x slot_bytes in /dev/shm), which takes milliseconds.
+ *
+ * Errors: -EDGE_E_WRITER if another writer is alive, -EDGE_E_OWNER if the name belongs to another
+ * user, -EINVAL for an invalid config, -ENOSPC if /dev/shm is full, -EDGE_E_NAME, -ENOMEM, -EMFILE.
+ */
 EDGE_API int edge_ring_create(edge_ring_writer **out, const char *name,
                               const edge_ring_config *config);
 
-/* Begins a frame of at most `bytes`: *frame gets data, its bytes and qp = -1, all else 0. Does not
- * block; a frame larger than the slots makes a new segment (milliseconds; -EBUSY while another
- * frame is begun, -ENOSPC, -ENOMEM). -EAGAIN: readers are just taking every free slot, try again;
- * -EBUSY: max_begun frames are begun. */
+/* Begins a frame of at most `bytes`. Sets frame->data and frame->bytes, qp to -1, and the other
+ * properties to 0. Does not block, but a frame larger than the slots creates a new segment, which
+ * takes milliseconds and can fail with -EBUSY (another frame is begun), -ENOSPC or -ENOMEM.
+ * Other errors: -EAGAIN if readers are taking every free slot (try again); -EBUSY if max_begun
+ * frames are already begun. */
 EDGE_API int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame);
 
-/* Publishes a begun frame, sets frame->sequence and frame->epoch, and wakes who waits; data is not
- * the caller's any more. A system call only if somebody sleeps, or a bell is new. -EINVAL: no begun
- * frame, or `bytes` larger than was begun. */
+/* Publishes a begun frame, sets frame->sequence and frame->epoch, and wakes waiting readers. The
+ * caller must not access the data afterwards. Makes a system call only if a reader is waiting or a
+ * bell is new. Returns -EINVAL if the frame was not begun or `bytes` exceeds the size passed to
+ * begin(). */
 EDGE_API int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame);
 
-/* Gives a begun frame back unpublished; no sequence number is used. -EINVAL: not begun. */
+/* Discards a begun frame without using a sequence number. Returns -EINVAL if it was not begun. */
 EDGE_API int edge_ring_abort(edge_ring_writer *writer, edge_frame *frame);
 
-/* Which writer of this ring this is, from 1. */
+/* Returns the number of this writer among the ring's writers, from 1. */
 EDGE_API uint32_t edge_ring_epoch(const edge_ring_writer *writer);
 
-/* Says that no frame will follow: readers that have seen all get -EDGE_E_ENDED. A later commit, or
- * writer, takes it back. */
+/* Marks the end of the stream: readers get -EDGE_E_ENDED after the last frame. A later commit or a
+ * new writer clears the mark. */
 EDGE_API int edge_ring_end(edge_ring_writer *writer);
 
-/* Waits until every living reader has taken or passed the newest frame, at most `timeout`: 1 if so
- * (also with no reader; one that has yet to follow to a new segment is none), 0 if not. For sources
- * that can wait, such as a file. Blocks. */
+/* Blocks until every live reader has taken or skipped the newest frame. Returns 1 on success and 0
+ * on timeout. It also returns 1 if there are no readers; a reader that has not yet followed the
+ * ring to a new segment does not count. Use it for sources that can wait, such as files. */
 EDGE_API int edge_ring_wait_taken(edge_ring_writer *writer, edge_ns timeout);
 
-/* Closes a writer; NULL is allowed. With `unlink` the name goes too, and readers get what is left,
- * then -EDGE_E_ENDED or -ESTALE; without, the next writer continues the segment. Begun frames are
- * given up. */
+/* Closes a writer and discards its begun frames. NULL is allowed. If `unlink` is nonzero, the ring
+ * is removed, and readers get the remaining frames followed by -EDGE_E_ENDED or -ESTALE. Otherwise
+ * the next writer reuses the segment. */
 EDGE_API void edge_ring_writer_close(edge_ring_writer *writer, int unlink);
 
-/* Removes a ring whose writer is dead, whatever its state; its readers get -ESTALE. -EDGE_E_WRITER:
- * it lives; -ENOENT: no ring; -EDGE_E_OWNER. */
+/* Removes a ring whose writer is dead, even if it is corrupt. Its readers get -ESTALE.
+ * Errors: -EDGE_E_WRITER if the writer is alive, -ENOENT if there is no such ring, -EDGE_E_OWNER.
+ */
 EDGE_API int edge_ring_unlink(const char *name);
 
-#define EDGE_RING_ANY_USER 1 /* open: also segments that another user owns; see Trust above */
+#define EDGE_RING_ANY_USER 1 /* open flag: accept segments of other users; see Trust above */
 
-/* Opens ring `name` for reading; *out is the caller's to close. The first take() begins with the
- * oldest frame still there. With a bell (may be NULL) every commit also rings it, with `tag`, below
- * EDGE_BELL_TAGS; the bell must outlive the reader. -ENOENT: no such ring (yet); -EDGE_E_READERS:
- * 32 readers live; -EDGE_E_MAGIC, _VERSION, _HEADER, _TRUNCATED: not a ring that this library can
- * trust; -EDGE_E_OWNER, -EACCES: another user's; -EDGE_E_NAME; -ENOMEM; -EMFILE. */
+/* Opens the ring `name` for reading. The caller must close *out. The first take() starts at the
+ * oldest frame still in the ring. If `bell` is not NULL, every commit rings it with `tag`, which
+ * must be below EDGE_BELL_TAGS. The bell must outlive the reader.
+ * Errors: -ENOENT if the ring does not exist (yet); -EDGE_E_READERS if it has 32 live readers;
+ * -EDGE_E_MAGIC, _VERSION, _HEADER or _TRUNCATED if the segment is invalid or incompatible;
+ * -EDGE_E_OWNER or -EACCES if it belongs to another user; -EDGE_E_NAME, -ENOMEM, -EMFILE. */
 EDGE_API int edge_ring_open(edge_ring_reader **out, const char *name, uint32_t flags,
                             edge_bell *bell, uint32_t tag);
 
 enum edge_take {
     EDGE_TAKE_NEXT = 0,  /* unseen frames in order, oldest first */
-    EDGE_TAKE_LATEST = 1 /* only the newest, passing what lies between */
+    EDGE_TAKE_LATEST = 1 /* only the newest frame, skipping older ones */
 };
 
-/* Takes up to `n` unseen frames and holds each until release(). Does not block. Returns how many; 0
- * if there is none yet. Only when nothing is left: -EDGE_E_ENDED the writer said it ended; -ESTALE
- * the ring moved, open it again. -EDGE_E_HOLDS: frames are there, but this reader (max_holds) or
- * all together hold as many as leave the writer its slots. -EBADMSG: a descriptor makes no sense,
- * and its frame is passed. */
+/* Takes up to `n` unseen frames and holds each until release(). Does not block. Returns the number
+ * of frames, or 0 if there are none yet.
+ *
+ * Errors:
+ *   -EDGE_E_ENDED  the writer ended the stream, and no frames remain
+ *   -ESTALE        the ring moved, and no frames remain; reopen it
+ *   -EDGE_E_HOLDS  frames are available, but this reader holds max_holds, or all readers
+ *                  together hold every slot that the writer can spare
+ *   -EBADMSG       a frame descriptor is invalid; that frame is skipped
+ */
 EDGE_API int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_frame *frames,
                             uint32_t n);
 
-/* Passes all frames up to `sequence`: a reader that opened the ring again goes on where it was.
- * Backwards is ignored. */
+/* Skips all frames up to `sequence`, so that a reader can resume after reopening the ring. Skipping
+ * backwards has no effect. */
 EDGE_API int edge_ring_skip(edge_ring_reader *reader, uint64_t sequence);
 
-/* One more hold on a frame that is held, for a second view of it in this process. -EINVAL: it is
- * not held. */
+/* Adds a hold to a frame that is already held, for a second view of it in this process. Returns
+ * -EINVAL if it is not held. */
 EDGE_API int edge_ring_retain(edge_ring_reader *reader, const edge_frame *frame);
 
-/* Gives back one hold of each of `n` frames; the slot is free when the last is gone. Any thread,
- * never blocks. -EINVAL: a frame was not held (released twice?); the others are released. */
+/* Releases one hold on each of `n` frames. A slot is free once its last hold is released.
+ * Thread-safe and never blocks. Returns -EINVAL if a frame was not held (for example, after a
+ * double release); the other frames are still released. */
 EDGE_API int edge_ring_release(edge_ring_reader *reader, const edge_frame *frames, uint32_t n);
 
-/* Waits for an unseen frame that take() can hold, in the mode of the last take(), at most `timeout`
- * (UINT64_MAX: for ever): 1 there is one, 0 time is up or a signal came. Sleeps also while readers
- * together hold all that they may; who holds frames itself and waits for ever for more may wait for
- * another reader that does the same. At once: -EDGE_E_ENDED and -ESTALE as take(); -EDGE_E_HOLDS
- * there is one, and this reader holds max_holds already. Blocks; no bell needed. */
+/* Blocks until take() can return an unseen frame, in the mode of the last take(), or until
+ * `timeout` expires (UINT64_MAX: no timeout). No bell is needed. Returns 1 if a frame is available,
+ * and 0 on timeout or on a signal.
+ *
+ * It also waits while all readers together hold the maximum number of slots, so readers that hold
+ * frames and wait without a timeout can deadlock each other.
+ *
+ * Returns immediately with -EDGE_E_ENDED or -ESTALE like take(), and with -EDGE_E_HOLDS if a frame
+ * is available but this reader already holds max_holds.
+ */
 EDGE_API int edge_ring_wait(edge_ring_reader *reader, edge_ns timeout);
 
 typedef struct edge_ring_info {
     uint64_t sequence;   /* of the newest frame, 0 if there was none */
-    uint64_t seen;       /* what this reader took or passed last */
+    uint64_t seen;       /* the last sequence number that this reader took or skipped */
     uint64_t overruns;   /* frames lost in EDGE_TAKE_NEXT: overwritten before they were taken */
-    uint64_t slot_bytes; /* bytes a slot holds */
+    uint64_t slot_bytes; /* capacity of one slot */
     uint32_t slots;
     uint32_t max_holds;
     uint32_t holding; /* slots this reader holds */
-    uint32_t readers; /* places taken, the dead that were not found yet included */
-    uint32_t epoch;   /* writers this ring has had */
-    uint32_t ended;   /* 1: the writer said that no frame will follow */
-    uint32_t stale;   /* 1: the ring moved or its name is gone */
-    uint32_t writer;  /* 1: a writer lives */
+    uint32_t readers; /* reader entries in use, including dead readers not yet detected */
+    uint32_t epoch;   /* number of writers that this ring has had */
+    uint32_t ended;   /* 1: the writer ended the stream */
+    uint32_t stale;   /* 1: the ring moved or was removed */
+    uint32_t writer;  /* 1: a writer is alive */
 } edge_ring_info;
 
-/* How the ring stands. One system call (whether the writer lives). */
+/* Reports the state of the ring. Makes one system call, to check whether the writer is alive. */
 EDGE_API int edge_ring_get_info(edge_ring_reader *reader, edge_ring_info *info);
 
-/* Closes a reader; NULL is allowed. Frames still held are given back, their data is unmapped. */
+/* Closes a reader. NULL is allowed. Frames still held are released and their data is unmapped. */
 EDGE_API void edge_ring_reader_close(edge_ring_reader *reader);
 /* cffi: end */
 

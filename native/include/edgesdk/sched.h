@@ -1,26 +1,25 @@
-/* sched.h - what runs next on this node's accelerators.
+/* sched.h - the deadline scheduler for a node's accelerators.
  *
- * A policy, not an executor: it has no clock, thread, lock or file of its own. `now` is a parameter
- * of every call that needs it (any clock that never runs backwards; edgesdk uses CLOCK_MONOTONIC),
- * so production, tests and the simulator run the same code, and equal calls give equal answers on
- * every machine: integer arithmetic only.
+ * The scheduler only makes decisions: it has no clock, thread, lock or file. Calls take the time as
+ * `now`, from any monotonic clock (edgesdk uses CLOCK_MONOTONIC), so production, tests and the
+ * simulator run the same code. It uses only integer arithmetic and is deterministic on every
+ * platform.
  *
- * A job is a group of 1 to EDGE_SCHED_BATCH_MAX items (frames or crops) of one model. It is
- * submitted to a stream, waits in the stream's queue, and ends exactly once: in a batch that is
- * reported by edge_sched_done(), or in edge_sched_drops(). One batch runs on a device at a time;
- * nothing preempts it.
+ * A job is a group of 1 to EDGE_SCHED_BATCH_MAX items (frames or crops) for one model. It is
+ * submitted to a stream, waits in the stream's queue, and ends exactly once: in a batch reported
+ * with edge_sched_done(), or in edge_sched_drops(). A device runs one batch at a time, without
+ * preemption.
  *
- * The policy: earliest deadline first, never starting what cannot finish by its deadline; batches
- * grow while all of them still meet their deadlines. Of devices that differ, a slower one leaves a
- * job to one that would end it sooner, unless jobs were lost lately. Where not everything can be
- * served, each application gets its weighted max-min share and each stream an even part of that;
- * archive applications take what is left. Other nodes may be promised a place
- * (edge_sched_reserve()).
+ * The policy is earliest deadline first, and never starts a job that cannot meet its deadline. A
+ * batch grows as long as all of its jobs still meet their deadlines. A slower device leaves a job
+ * to a device that would finish it sooner, unless jobs were dropped recently. Under overload, each
+ * application gets its weighted max-min share, divided evenly among its streams, and archive
+ * applications get the remainder. Time can be reserved for other nodes with edge_sched_reserve().
  *
- * Threads: none of the functions may run concurrently on one scheduler; the caller has the lock.
- * Signals: not from a handler. Nothing blocks. After create nothing allocates. NULL is allowed
- * only where said. Unless said otherwise a return value is 0 or more, or one of -EINVAL (an
- * argument is out of range or a handle names nothing), -ENOSPC (the pool is full).
+ * The functions are neither thread-safe nor async-signal-safe: the caller must serialize all calls
+ * on a scheduler. They never block, and do not allocate after creation. NULL is allowed only where
+ * stated. Unless stated otherwise, they return 0 or more on success, -EINVAL for an argument out of
+ * range or an invalid handle, and -ENOSPC if a pool is full.
  */
 #ifndef EDGESDK_SCHED_H
 #define EDGESDK_SCHED_H
@@ -35,14 +34,14 @@ extern "C" {
 #define EDGE_SCHED_BATCH_MAX 32
 #define EDGE_SCHED_DEVICES_MAX 8
 
-#define EDGE_DROP_DEADLINE 1 /* could not end in time */
-#define EDGE_DROP_QUEUE 2    /* a newer job of its stream took its place */
-#define EDGE_DROP_THINNED 3  /* overload: its stream has had its share */
+#define EDGE_DROP_DEADLINE 1 /* could not meet its deadline */
+#define EDGE_DROP_QUEUE 2    /* displaced by a newer job of its stream */
+#define EDGE_DROP_THINNED 3  /* overload: its stream has used its share */
 #define EDGE_DROP_SHUTDOWN 4 /* its stream was removed, or edge_sched_shutdown() */
 
 typedef struct edge_sched edge_sched;
 
-/* Handles. Ids of removed streams and ended reservations are not found again for a long time. */
+/* Handles. The ids of removed streams and ended reservations are not reused for a long time. */
 typedef struct {
     uint32_t id;
 } edge_sched_app;
@@ -56,7 +55,7 @@ typedef struct {
     uint64_t id;
 } edge_sched_reservation;
 
-/* Sizes of the pools; 0 takes the default in brackets. */
+/* Pool sizes. 0 selects the default in brackets. */
 typedef struct {
     uint32_t devices;         /* [1] at most EDGE_SCHED_DEVICES_MAX */
     uint32_t apps;            /* [64] */
@@ -65,12 +64,12 @@ typedef struct {
     uint32_t jobs;            /* [8192] queued, running, and dropped but not yet collected */
     uint32_t reservations;    /* [256] open, and claimed but not yet running */
     edge_ns archive_batch_ns; /* [10 ms] longest archive batch of more than one job */
-    edge_ns grace_ns;         /* [100 ms] after its promised arrival a reservation expires */
+    edge_ns grace_ns;         /* [100 ms] a reservation expires this long after its release */
 } edge_sched_config;
 
 typedef struct {
     uint32_t weight;  /* share under overload, relative to other applications: 1 to 1000000 */
-    uint32_t archive; /* not 0: takes what live applications leave, and a floor of 1 % */
+    uint32_t archive; /* nonzero: gets the capacity that live applications leave, at least 1 % */
 } edge_sched_app_spec;
 
 typedef struct {
@@ -78,24 +77,24 @@ typedef struct {
     edge_sched_model model;
     edge_ns period;   /* expected time between jobs; 0 if unknown */
     edge_ns deadline; /* time from a job's arrival to its deadline, for the admission test */
-    uint32_t depth;   /* queued jobs; 1 = only the latest. A newer job pushes out the oldest */
+    uint32_t depth;   /* queue length; 1 = only the latest. A new job displaces the oldest */
 } edge_sched_stream_spec;
 
 typedef struct {
     edge_sched_stream stream;
     uint32_t items;   /* 1 to the model's largest batch */
-    uint64_t job;     /* the caller's; handed back, never looked at */
-    edge_ns deadline; /* an instant of the clock of `now` */
+    uint64_t job;     /* opaque id chosen by the caller */
+    edge_ns deadline; /* absolute time on the clock of `now` */
 } edge_sched_job;
 
 typedef struct {
     uint64_t id; /* for edge_sched_done() */
     edge_sched_model model;
     uint32_t items;
-    uint32_t count; /* of jobs[] */
+    uint32_t count; /* number of entries in jobs[] */
     uint32_t device;
-    edge_ns ends;       /* when it will have ended, by the upper estimate of its cost */
-    edge_ns wait_until; /* if count is 0: when to ask again unless something happens; 0 = idle */
+    edge_ns ends;       /* expected completion time, based on the upper cost estimate */
+    edge_ns wait_until; /* if count is 0: the latest time to call again; 0 = idle */
     uint64_t jobs[32];  /* EDGE_SCHED_BATCH_MAX */
 } edge_sched_batch;
 
@@ -106,7 +105,7 @@ typedef struct {
 
 typedef struct {
     uint64_t submitted; /* = done + dropped + queued + running, after every call */
-    uint64_t done;      /* of these, late and failed */
+    uint64_t done;      /* includes late and failed */
     uint64_t late;
     uint64_t failed;
     uint64_t dropped[5]; /* by EDGE_DROP_*; [0] is their sum */
@@ -114,120 +113,123 @@ typedef struct {
     uint64_t running;
     uint64_t batches;
     uint64_t items;
-    uint64_t busy_ns; /* device time of ended batches */
+    uint64_t busy_ns; /* device time of completed batches */
     uint64_t reserved;
-    uint64_t reservations; /* ever made; of these, cancelled, expired, claimed */
+    uint64_t reservations; /* total made; includes cancelled, expired and claimed */
     uint64_t cancelled;
     uint64_t expired;
     uint64_t claimed;
-    uint64_t broken; /* promised jobs that arrived in time and were late or dropped */
+    uint64_t broken; /* reserved jobs that arrived in time but were late or dropped */
 } edge_sched_stats;
 
 typedef struct {
-    uint64_t arrived; /* jobs; their ends below */
+    uint64_t arrived; /* jobs submitted */
     uint64_t done;
     uint64_t dropped;
-    uint64_t busy_ns;  /* device time its items took of their batches */
-    uint32_t keep_ppm; /* part of its jobs that it is owed now; 1000000 = all */
+    uint64_t busy_ns;  /* its items' share of the device time of their batches */
+    uint32_t keep_ppm; /* fraction of its jobs that it is entitled to; 1000000 = all */
 } edge_sched_app_stats;
 
-/* Bytes that a scheduler of this configuration needs; 0 if it is out of range. */
+/* Returns the bytes that a scheduler with this configuration needs, or 0 if it is out of range. */
 EDGE_API size_t edge_sched_size(const edge_sched_config *config);
 
-/* A scheduler in the caller's memory: edge_sched_size() bytes, aligned to 8, that live as long as
- * it does. Allocates nothing; needs no destroy. *sched points into memory. */
+/* Initializes a scheduler in `memory`, which must have edge_sched_size() bytes, be aligned to 8 and
+ * outlive the scheduler. Does not allocate and needs no destroy. *sched points into `memory`. */
 EDGE_API int edge_sched_init(void *memory, size_t size, const edge_sched_config *config,
                              edge_sched **sched);
 
-/* The same in one allocation of its own (-ENOMEM); NULL config = all defaults. Freed by
- * edge_sched_destroy(), which takes NULL. Jobs that are still in it are forgotten. */
+/* Allocates and initializes a scheduler, or returns -ENOMEM. A NULL config selects all defaults.
+ * Free it with edge_sched_destroy(), which accepts NULL and discards any remaining jobs. */
 EDGE_API int edge_sched_create(const edge_sched_config *config, edge_sched **sched);
 EDGE_API void edge_sched_destroy(edge_sched *sched);
 
-/* Applications and models stay until they are removed. */
+/* Adds an application. Applications and models remain until they are removed. */
 EDGE_API int edge_sched_add_app(edge_sched *sched, const edge_sched_app_spec *spec,
                                 edge_sched_app *app);
 
-/* A model, its first estimate of the cost of a batch of 1, 2, .. batch_max items (not 0, not
- * falling), and the devices it may run on (bit n = device n; 0 = all). Costs are learnt from
- * edge_sched_done(), for each device. */
+/* Adds a model. `cost` holds the initial estimates for batches of 1 to batch_max items, and must be
+ * positive and non-decreasing. `devices` is a mask of the devices that can run it (bit n = device
+ * n; 0 = all). Costs are updated per device from edge_sched_done(). */
 EDGE_API int edge_sched_add_model(edge_sched *sched, const edge_ns *cost, uint32_t batch_max,
                                   uint32_t devices, edge_sched_model *model);
 
-/* Lets the model run on one more device, or begin anew there, at this first estimate of what a
- * batch of 1, 2, .. batch_max items costs on it; NULL: it runs there no more, and what is queued or
- * promised goes to its other devices. -EBUSY if it has no other. */
+/* Enables the model on `device`, or resets its estimates there. `cost` holds the initial estimates
+ * for batches of 1 to batch_max items. A NULL cost disables the model on that device and moves its
+ * queued and reserved jobs to its other devices; returns -EBUSY if there are none. */
 EDGE_API int edge_sched_set_device(edge_sched *sched, edge_sched_model model, uint32_t device,
                                    const edge_ns *cost);
 
-/* A stream of jobs. -EDQUOT if no job of it could be sure of its deadline even on an idle node:
- * the deadline is shorter than one item takes plus the one-item batch of another model that may
- * be in its way. *needed, if not NULL, is then the shortest deadline that would do. */
+/* Adds a stream of jobs. Returns -EDQUOT if its deadline cannot be guaranteed even on an idle node,
+ * that is, if it is shorter than the cost of one item plus a one-item batch of another model that
+ * may run first. In that case *needed, if not NULL, receives the shortest possible deadline. */
 EDGE_API int edge_sched_add_stream(edge_sched *sched, const edge_sched_stream_spec *spec,
                                    edge_sched_stream *stream, edge_ns *needed);
 
-/* Queued jobs are dropped (shutdown); running ones end as usual. */
+/* Removes a stream. Its queued jobs are dropped (EDGE_DROP_SHUTDOWN); running jobs complete. */
 EDGE_API int edge_sched_remove_stream(edge_sched *sched, edge_sched_stream stream);
 
-/* Of an application without streams, a model without streams or reservations, none of which runs;
- * -EBUSY otherwise. Its handle may then be given to another. */
+/* Remove an application without streams, or a model without streams and reservations. Both return
+ * -EBUSY if it is still in use or has a running job. The handle may be reused afterwards. */
 EDGE_API int edge_sched_remove_app(edge_sched *sched, edge_sched_app app);
 EDGE_API int edge_sched_remove_model(edge_sched *sched, edge_sched_model model);
 
-/* Another share for an application, from here on. */
+/* Changes an application's weight. */
 EDGE_API int edge_sched_set_weight(edge_sched *sched, edge_sched_app app, uint32_t weight);
 
-/* Takes all n jobs, or none and says why: -EINVAL, -ENOSPC (collect the drops), -EOVERFLOW (now
- * is beyond 2^62). Returns how many of them are queued; the others are in edge_sched_drops(), as
- * may be older ones that they replaced. */
+/* Submits all n jobs or none. Returns the number of jobs queued; the others appear in
+ * edge_sched_drops(), as do any older jobs that were displaced.
+ * Errors: -EINVAL, -ENOSPC (collect the drops), -EOVERFLOW (`now` exceeds 2^62). */
 EDGE_API int edge_sched_submit(edge_sched *sched, const edge_sched_job *jobs, uint32_t n,
                                edge_ns now);
 
-/* The batch that this device runs now: returns its number of jobs, 0 if there is none (see
- * wait_until), -EBUSY if the device's last batch is not done. A device that turns out to take
- * longer after each change of model changes it as seldom as deadlines allow. */
+/* Fills in the batch that `device` should run now. Returns its number of jobs, 0 if there is none
+ * (see wait_until), or -EBUSY if the device's previous batch is not done. If a device is measured
+ * to be slower after switching models, it switches as rarely as the deadlines allow. */
 EDGE_API int edge_sched_next(edge_sched *sched, uint32_t device, edge_sched_batch *batch,
                              edge_ns now);
 
-/* A batch ended after `took` of device time; it is what costs are learnt from if ok is not 0.
- * -ENOENT if no such batch runs. */
+/* Reports that a batch completed after `took` of device time. The cost estimate is updated only if
+ * `ok` is nonzero. Returns -ENOENT if no such batch is running. */
 EDGE_API int edge_sched_done(edge_sched *sched, uint64_t batch, edge_ns took, int ok, edge_ns now);
 
-/* Moves up to n drops to the caller, oldest first; returns how many. */
+/* Removes up to n dropped jobs, oldest first, stores them in `drops` and returns their number. */
 EDGE_API int edge_sched_drops(edge_sched *sched, edge_sched_drop *drops, uint32_t n);
 
-/* Drops everything that is queued and cancels all reservations; later submits are dropped at
- * once. Running batches end as usual. */
+/* Drops all queued jobs and cancels all reservations. Later submissions are dropped immediately.
+ * Running batches complete. */
 EDGE_API int edge_sched_shutdown(edge_sched *sched);
 
-/* The offers of other nodes: would a job of this model, whose data come at `release` or before,
- * end by `deadline`, with every promise kept and no queued job missing a deadline that it would
- * meet otherwise? By running the policy on a copy of the state, with upper estimates of cost and
- * no further arrivals. Changes nothing. 0 and *ends (may be NULL), or -EAGAIN: no. */
+/* Tests an offer from another node: would a job whose data arrives by `release` finish by
+ * `deadline`, without breaking a reservation or making a queued job miss a deadline that it would
+ * otherwise meet? The test runs the policy on a copy of the state, with upper cost estimates and no
+ * further arrivals, and changes nothing. Returns 0 and sets *ends (may be NULL) if the job fits, or
+ * -EAGAIN if not. */
 EDGE_API int edge_sched_quote(edge_sched *sched, edge_sched_model model, uint32_t items,
                               edge_ns release, edge_ns deadline, edge_ns now, edge_ns *ends);
 
-/* The same, and a promise: if its data are claimed by `release` and no batch takes longer than
- * its upper estimate, the job ends by `deadline`, whatever else is called. */
+/* Like edge_sched_quote(), but also reserves the time. If the reservation is claimed by `release`
+ * and no batch exceeds its upper estimate, the job finishes by `deadline` regardless of other
+ * calls. */
 EDGE_API int edge_sched_reserve(edge_sched *sched, edge_sched_model model, uint32_t items,
                                 edge_ns release, edge_ns deadline, edge_ns now,
                                 edge_sched_reservation *reservation, edge_ns *ends);
 
-/* The data of a reservation came: from here it is a submitted job. Returns 1 if it is queued. If
- * it comes after its release it must pass the test again; 0 if it did not (it is then in
- * edge_sched_drops(), reason deadline). -ENOENT if it expired or was cancelled: nothing taken. */
+/* Converts a reservation whose data has arrived into a submitted job, and returns 1 if it is
+ * queued. A claim after the release time must pass the test again; if it fails, the result is 0 and
+ * the job is dropped with EDGE_DROP_DEADLINE. Returns -ENOENT, and submits nothing, if the
+ * reservation has expired or was cancelled. */
 EDGE_API int edge_sched_claim(edge_sched *sched, edge_sched_reservation reservation, uint64_t job,
                               edge_ns now);
 
-/* -ENOENT if it was claimed, expired or cancelled already. */
+/* Cancels a reservation. Returns -ENOENT if it was already claimed, expired or cancelled. */
 EDGE_API int edge_sched_cancel(edge_sched *sched, edge_sched_reservation reservation);
 
-/* Forgets reservations whose data did not come by release + grace_ns; edge_sched_next(), _quote()
- * and _reserve() do so too. Returns how many. */
+/* Removes the reservations whose data did not arrive by release + grace_ns, and returns their
+ * number. edge_sched_next(), _quote() and _reserve() also do this. */
 EDGE_API int edge_sched_expire(edge_sched *sched, edge_ns now);
 
-/* The mean cost of a batch, and its upper estimate in *upper if that is not NULL; 0 if there is no
- * such batch. */
+/* Returns the mean cost of a batch, or 0 if there is no such batch. Stores the upper estimate in
+ * *upper if it is not NULL. */
 EDGE_API edge_ns edge_sched_cost(const edge_sched *sched, edge_sched_model model, uint32_t device,
                                  uint32_t items, edge_ns *upper);
 
