@@ -1,4 +1,4 @@
-"""Reads sources of frames: one supervised process for each camera decodes it and writes a ring."""
+"""Video capture: one supervised process per camera decodes frames into a shared-memory ring."""
 
 from edgesdk.capture.source import Kind, Source, parse_source
 from edgesdk.capture.status import CameraState, CameraStatus

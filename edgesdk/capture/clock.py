@@ -1,5 +1,4 @@
-"""Computes when a picture was taken, and how long to wait. Pure: time and randomness are passed
-in."""
+"""Capture timestamps, pacing and reconnect backoff. Pure: time and randomness are passed in."""
 
 from __future__ import annotations
 
@@ -10,14 +9,14 @@ __all__ = ["ArrivalClock", "Backoff", "MediaTime", "Pace"]
 
 SECOND = 1_000_000_000
 
-# The least delay is looked for in so many spans of time, each so long.
+# The minimum delay is tracked over this number of time windows, each of this length.
 SPANS = 4
 SPAN_NS = SECOND // 4
 # A clock whose delay grows by less is a usual one: a crystal, and the jitter of the network.
 DRIFT_MIN = 0.03
 # A packet that is so much earlier than the least delay allows shows that the clock was set.
 EARLY_NS = SECOND // 20
-# No live picture is believed to be older when it comes, whatever its time stamp says.
+# The maximum assumed age of a live frame on arrival, regardless of its timestamp.
 DELAY_MAX_NS = SECOND
 
 # A step in a recording is a jump if it is both longer than this and ten times the one before.
@@ -26,14 +25,13 @@ JUMP_RATIO = 10
 
 
 class ArrivalClock:
-    """Maps the presentation times of one live connection to the clock of arrivals.
+    """Maps the presentation timestamps of one live connection to the local clock.
 
-    A picture cannot arrive before it was taken, so the packet that came with the least delay tells
-    best how far the two clocks are apart, and the jitter of the network leaves no mark on capture
-    times. That holds while the camera's clock is right. Many are not: they run slow or fast, stand
-    still, are set while they run, or stamp two pictures alike. So only the last second counts, a
-    delay that grows steadily is taken for a slow clock, and a time that does not go forwards for
-    none.
+    A frame cannot arrive before it was captured, so the packet with the least delay gives the best
+    estimate of the clock offset, and network jitter does not affect capture times. This assumes a
+    correct camera clock, but many run slow or fast, stall, are set while running, or repeat a
+    timestamp. Therefore only the last second is used, a steadily growing delay is treated as a slow
+    clock, and a timestamp that does not advance is ignored.
     """
 
     def __init__(self) -> None:
@@ -46,7 +44,7 @@ class ArrivalClock:
         self._last = 0
 
     def arrived(self, presentation_ns: int, arrival_ns: int) -> None:
-        """Notes a packet. Packets are told in the order of their arrival."""
+        """Records a packet. Call it in arrival order."""
         offset = arrival_ns - presentation_ns
         self._newest = (arrival_ns, offset)
         if self._least is None or offset < self._offset(arrival_ns) - EARLY_NS:
@@ -58,10 +56,9 @@ class ArrivalClock:
             self._least = self._newest
 
     def taken(self, presentation_ns: int | None, now_ns: int) -> int:
-        """Returns when the picture was taken: never later than *now_ns*, and later than the one
-        before.
+        """Returns a frame's capture time: at most *now_ns*, and later than the previous frame's.
 
-        Pictures are told in the order of their presentation.
+        Call it in presentation order.
         """
         guess = now_ns
         if presentation_ns is not None and self._least is not None:
@@ -74,7 +71,7 @@ class ArrivalClock:
         return self._last
 
     def _begin(self, arrival_ns: int, offset: int) -> None:
-        """Forgets what was known of the camera's clock."""
+        """Resets the estimate of the camera's clock."""
         self._spans.clear()
         self._least, self._span_end = (arrival_ns, offset), arrival_ns + SPAN_NS
 
@@ -109,7 +106,7 @@ class Pace:
 
     @property
     def origin_ns(self) -> int:
-        """Where the first frame lies on the clock, seen from those that follow; 0 before it."""
+        """The time of the first frame, extrapolated from later ones. 0 before the first frame."""
         return 0 if self._offset is None else self._first + self._offset
 
     def shift(self, waited_ns: int) -> None:
@@ -130,12 +127,12 @@ class Pace:
 
 
 class MediaTime:
-    """Makes the time stamps of a recording one time that goes forwards without jumps.
+    """Converts a recording's timestamps to a monotonic timeline without jumps.
 
-    Cameras are set while they record, and recordings are joined: the stamps then go back, or on by
-    an hour. Such a step is replaced by the usual one. A long step that comes again (a picture a
-    minute) is believed. Pictures that are stamped alike, since the clock knows whole seconds only,
-    are spread over the time to the next stamp.
+    Timestamps jump when a camera's clock is set or recordings are concatenated. Such a step is
+    replaced with the usual frame interval, but a long step that repeats (one frame per minute) is
+    accepted. Frames with equal timestamps, from a clock with one-second resolution, are spread over
+    the interval to the next timestamp.
     """
 
     def __init__(self) -> None:
@@ -146,8 +143,7 @@ class MediaTime:
         self.jumps = 0
 
     def place(self, stamp_ns: int | None, frame_ns: int) -> int:
-        """Returns the media time of the next picture. frame_ns: from picture to picture, by the
-        frame rate."""
+        """Returns the media time of the next frame. *frame_ns* is the nominal frame interval."""
         before, self._stamp = self._stamp, stamp_ns
         if before is None or stamp_ns is None:
             self._time = (stamp_ns or 0) if self._step is None else self._time + frame_ns

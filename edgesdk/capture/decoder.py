@@ -1,4 +1,4 @@
-"""Decodes video on a chip, where FFmpeg offers one that works here, else on the processor."""
+"""Selects a working FFmpeg hardware decoder, and falls back to decoding on the CPU."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ __all__ = ["INTERFACES", "SOFTWARE", "Interface", "VideoDecoder", "interfaces_he
 log = logging.getLogger(__name__)
 
 SOFTWARE = "software"
-# A chip keeps some pictures back; one that has given none after so many packets gives none.
+# A hardware decoder buffers some frames. Without output after this many packets it has failed.
 _PATIENCE = 32
 
 
 class Interface(NamedTuple):
-    """Describes an interface of FFmpeg's to decoders in hardware, called by its name there.
+    """An FFmpeg hardware decoding interface, identified by its FFmpeg name.
 
-    node: what the driver makes below ``/dev``. suffix: of the names of its own decoders; without
-    one it helps FFmpeg's usual decoders. options: those without which it keeps pictures back.
+    node: the device node that its driver creates under ``/dev``.
+    suffix: the name suffix of its decoders. Without one it accelerates FFmpeg's own decoders.
+    options: the options that stop it from buffering frames.
     """
 
     name: str
@@ -43,17 +44,17 @@ INTERFACES = (
 
 
 def interfaces_here(root: Path = Path("/")) -> list[Interface]:
-    """Returns the interfaces whose driver is there; whether a chip decodes, only a stream tells."""
+    """Returns the interfaces whose driver is present. Only decoding shows whether one works."""
     return [one for one in INTERFACES if any((root / "dev").glob(one.node))]
 
 
 class VideoDecoder:
-    """Decodes the packets of one stream; for one thread.
+    """Decodes the packets of one stream. Not thread-safe.
 
-    *software* is the stream's own decoder, *prepare* sets a decoder up before it is opened.
-    *interfaces* are tried in turn from the first key frame on. A chip that fails before its first
-    picture costs nothing: the next decoder gets what it was given. One that fails later costs the
-    pictures up to the next key frame.
+    *software* is the stream's software decoder, and *prepare* configures a decoder before it is
+    opened. *interfaces* are tried in order from the first keyframe. If a hardware decoder fails
+    before its first frame, its packets are replayed to the next decoder and nothing is lost. A
+    later failure loses the frames up to the next keyframe.
     """
 
     def __init__(
@@ -63,18 +64,18 @@ class VideoDecoder:
         interfaces: Iterable[Interface] = (),
     ) -> None:
         self.name = SOFTWARE
-        """What decodes: an interface's name, or ``software``."""
+        """The active decoder: an interface name, or ``software``."""
         self._software = software
         self._prepare = prepare
         self._left = iter(interfaces)
         self._began = False
         self._chip: VideoCodecContext | None = None
-        # What the chip was given, until it gives a picture; then None.
+        # Packets sent to the hardware decoder, kept for replay until its first frame.
         self._given: list[Packet[Any]] | None = None
         prepare(software)
 
     def decode(self, packet: Packet[Any]) -> list[VideoFrame]:
-        """Returns the pictures that *packet* completes; an empty one ends the stream.
+        """Returns the frames that *packet* completes. An empty packet ends the stream.
 
         Raises av.error.InvalidDataError for damaged data, av.error.EOFError after the end.
         """
@@ -98,12 +99,12 @@ class VideoDecoder:
         if frames:
             self._given = None
         elif self._given is not None and (len(self._given) > _PATIENCE or not packet.size):
-            return self._give_up("it gives no picture")
+            return self._give_up("the decoder produced no frame")
         return frames
 
     def _give_up(self, why: str) -> list[VideoFrame]:
-        """Lets the next decoder take the chip's place; returns pictures of what it was given."""
-        log.warning("%s does not decode this stream: %s", self.name, why)
+        """Switches to the next decoder and returns the frames of the replayed packets."""
+        log.warning("%s cannot decode this stream: %s", self.name, why)
         given = self._given or []
         self._take_next()
         return [frame for packet in given for frame in self.decode(packet)]
@@ -117,7 +118,7 @@ class VideoDecoder:
         self.name, self._chip, self._given = SOFTWARE, None, None
 
     def _opened(self, interface: Interface) -> VideoCodecContext | None:
-        """Returns a decoder on the chip; None where this FFmpeg, driver or chip has none."""
+        """Opens a hardware decoder. Returns None if FFmpeg, the driver or the device lacks it."""
         import av
 
         software, create = self._software, av.CodecContext.create
@@ -139,7 +140,7 @@ class VideoDecoder:
             chip.options = {**chip.options, **interface.options}
             chip.open()
         except (av.error.FFmpegError, ImportError, TypeError, ValueError, NotImplementedError) as e:
-            log.info("%s does not decode %s here: %s", interface.name, name, e)
+            log.info("%s cannot decode %s on this machine: %s", interface.name, name, e)
             return None
         opened: VideoCodecContext = chip
         return opened

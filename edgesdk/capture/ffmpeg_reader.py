@@ -30,19 +30,20 @@ if TYPE_CHECKING:
 __all__ = ["FFmpegReader"]
 
 SECOND = 1_000_000_000
-# Packets in a row that give no picture before a stream counts as garbage. A GOP of a real camera
-# has at most some hundred pictures, and those before the first key frame cannot be decoded.
+# Consecutive packets without a frame after which a stream is considered invalid. A real camera's
+# GOP has at most a few hundred frames, and those before the first keyframe cannot be decoded.
 GARBAGE_PACKETS = 600
-# All that H.264's decoder says, and only in its log, where a whole picture is missing before this
-# one. Streams whose numbers have gaps though their times have none are meant to be so.
+# The H.264 decoder reports a missing frame only with this log message. Gaps in frame numbers
+# without gaps in timestamps are intentional.
 _MISSING = "Frame num gap"
-# Its errors. Pictures that are built on the damaged one and shown before it are not marked.
+# Its error messages. Frames that reference the damaged one but are displayed earlier are not
+# flagged.
 _ERRORS = ("Missing reference picture", "reference picture missing", "error while decoding MB")
-# What it says of packets that were lost over UDP: H.265's decoder does not miss them.
+# FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
 _LOST = "RTP: missed"
-# Decoders that tell of damage only where errors are to be raised; the others mark the frame.
+# Decoders that report damage only if told to raise errors. The others flag the frame.
 _RAISE_DAMAGE = ("hevc", "mjpeg")
-# A live source that gives nothing but damaged pictures is given up so long after its patience.
+# A live source with only damaged frames is reconnected this long after its timeout.
 _DAMAGED_SECONDS = 5.0
 _INTRA = 1  # AV_PICTURE_TYPE_I
 
@@ -50,19 +51,19 @@ _INTRA = 1  # AV_PICTURE_TYPE_I
 class FFmpegReader:
     """Reads a file once, or one connection to an RTSP server or a V4L2 device.
 
-    A picture's media time is its presentation time; in raw streams, which have none that can be
-    trusted, and where the user gave ``fps``, it is index / rate. Video over HTTP that comes faster
-    than it is to be seen (HLS, whose segments come at once, and files) has it too; other live
-    pictures have the time at which they were taken.
+    A frame's media time is its presentation time. It is index / rate for raw streams, whose
+    timestamps are unreliable, and if the user set ``fps``. HTTP video that arrives faster than real
+    time (HLS segments and files) also uses media time; other live frames use their capture time.
 
-    A picture of which the decoder says that data were lost or guessed is damaged, and so are those
-    that are built on it, up to the next key frame: they are counted and left out.
+    A frame is damaged if the decoder reports lost or concealed data, and so are the frames that
+    depend on it, up to the next keyframe. Damaged frames are counted and skipped.
 
-    copy: give the packets to *recorder* and decode nothing. keys_only: give key frames alone.
+    With *copy*, packets go to *recorder* without decoding. With *keys_only*, only keyframes are
+    returned.
 
     Raises:
-        CaptureError: the source cannot be opened, holds no video, is not decodable, is larger than
-            ``max_pixels``, or (live) gave nothing for twice its timeout.
+        CaptureError: the source cannot be opened, has no video, cannot be decoded, exceeds
+            ``max_pixels``, or is live and delivered nothing for twice its timeout.
     """
 
     def __init__(
@@ -80,18 +81,18 @@ class FFmpegReader:
         self._copy = copy
         self._converter = FrameConverter()
         self._jpegs = JpegCheck(source.max_pixels)
-        # Since when pictures are damaged (monotonic seconds); None while they are whole.
+        # When the damage started (monotonic seconds), or None while frames are intact.
         self._damaged_since: float | None = None
-        # Time and kind (a key frame?) of the last packet that the decoder complained of: H.265's
-        # gives a picture for it all the same, later on and unmarked.
+        # Timestamp and keyframe flag of the last packet that caused a decoder error. The H.265
+        # decoder still outputs a frame for it later, without a flag.
         self._broken: tuple[int | None, bool] | None = None
-        # Packets of pictures that are not to be seen: a film that was shortened keeps them.
+        # Packets of frames that must not be displayed, as left in a trimmed video.
         self._cut = 0
         # Time stamp of the last packet, and its distance from the one before.
         self._stamp: int | None = None
         self._step: int | None = None
-        # Without a key frame for so long the stream has none, or its decoder complains of what does
-        # no harm.
+        # After this long without a keyframe, either the stream has none or the decoder's errors are
+        # harmless.
         self._patience = 2 * source.timeout
         self._container = _open(source)
         try:
@@ -100,11 +101,11 @@ class FFmpegReader:
             # The quantisation of MJPEG is read from its headers, and its damage from the decoder.
             on_chip = source.decode == "auto" and self._codec != "mjpeg" and not copy
             interfaces = interfaces_here() if on_chip else []
-            if recorder is not None:  # only FFmpeg's own decoders tell whose picture is whose
+            if recorder is not None:  # only software decoders map frames to their packets
                 interfaces = [one for one in interfaces if not one.suffix]
             context = self._stream.codec_context
             context = context if keys_only else _strict_decoder(context)
-            # No method of this object: the two would keep each other, and with them all pictures.
+            # A bound method would create a reference cycle that keeps all frames alive.
             prepare = partial(_prepare, source, self._codec, recorder is not None)
             self._decoder = VideoDecoder(context, prepare, interfaces)
             if keys_only:
@@ -118,12 +119,16 @@ class FFmpegReader:
             if stream.codec_context is not None:
                 return stream
         there = self._container.streams.video
-        words = "its video is in a codec that FFmpeg does not know" if there else "it has no video"
+        words = (
+            ("the video uses a codec that FFmpeg does not support")
+            if there
+            else ("the source has no video stream")
+        )
         raise CaptureError(f"{self._source.redacted}: {words}")
 
     @property
     def codec(self) -> str:
-        """Returns the codec, and behind it what decodes it, where the user said what may."""
+        """The codec name, followed by the decoder if the user configured decoding."""
         said = self._source.decode and not self._copy
         return f"{self._codec} ({self._decoder.name})" if said else self._codec
 
@@ -145,7 +150,7 @@ class FFmpegReader:
         return self._copied() if self._copy else self._decoded()
 
     def _copied(self) -> Iterator[DecodedPicture]:
-        """Yields a picture without pixels for each that the recorder was given."""
+        """Yields a frame without pixels for each frame passed to the recorder."""
         import av
 
         assert self._recorder is not None
@@ -176,7 +181,7 @@ class FFmpegReader:
             for packet in self._packets():
                 now, heard = time.monotonic_ns(), time.monotonic()
                 if self._source.kind is Kind.RTSP and self._stamp is None and packet.pts is None:
-                    packet.pts = 0  # the time that FFmpeg counts from, and does not tell
+                    packet.pts = 0  # FFmpeg's time origin, which it leaves unset
                 if self._arrives and packet.pts is not None:
                     clock.arrived(_nanoseconds(packet.pts, packet.time_base) or 0, now)
                 frames = self._decode(packet)
@@ -184,8 +189,8 @@ class FFmpegReader:
                 barren = 0 if frames else barren + 1
                 if barren > GARBAGE_PACKETS:
                     raise CaptureError(
-                        f"{self._source.redacted}: {barren} packets in a row gave no picture; "
-                        f"this is not {self._codec}, or it is damaged"
+                        f"{self._source.redacted}: {barren} consecutive packets produced no "
+                        f"frame; the stream is damaged or is not {self._codec}"
                     )
                 jpeg_qp = self._jpeg_qp(packet) if frames else -1
                 if self._recorder is not None and packet.size:
@@ -199,8 +204,9 @@ class FFmpegReader:
                         self.damaged += 1
                         if live and time.monotonic() - whole > self._patience + _DAMAGED_SECONDS:
                             raise CaptureError(
-                                f"{self._source.redacted}: only damaged pictures for "
-                                f"{time.monotonic() - whole:.0f} s; does the network lose data?"
+                                f"{self._source.redacted}: only damaged frames for "
+                                f"{time.monotonic() - whole:.0f} s; check the network for packet "
+                                "loss"
                             )
                         continue
                     whole = time.monotonic()
@@ -213,8 +219,8 @@ class FFmpegReader:
             raise _named(self._source, error, heard) from None
         if decoded == 0:
             raise CaptureError(
-                f"{self._source.redacted}: no picture could be decoded; this is not {self._codec}, "
-                f"or damaged, or larger than max_pixels={self._source.max_pixels}"
+                f"{self._source.redacted}: no frame could be decoded; the stream is not "
+                f"{self._codec}, is damaged, or exceeds max_pixels={self._source.max_pixels}"
             )
         self.note = self._missing(decoded)
 
@@ -232,7 +238,8 @@ class FFmpegReader:
                     self._note_broken(packet)
                 yield packet
         except av.error.InvalidDataError:
-            # The demuxer lost its way in a damaged file: what the decoder still holds is good.
+            # The demuxer failed on a damaged file, but the frames buffered in the decoder are
+            # valid.
             self.damaged += 1
             if self._source.live:
                 raise
@@ -297,7 +304,7 @@ class FFmpegReader:
         return picture
 
     def _pixel_aspect(self) -> float:
-        # The density that a JPEG's header tells is the printer's, not the camera's.
+        # The pixel density in a JPEG header is meant for printing, not the pixel aspect ratio.
         if self._codec == "mjpeg":
             return 1.0
         context = self._stream.codec_context
@@ -324,12 +331,12 @@ class FFmpegReader:
             return -1
 
     def _missing(self, decoded: int) -> str | None:
-        """Says so if the container promised clearly more pictures than came."""
+        """Describes the shortfall if the container declared clearly more frames than arrived."""
         promised = self._stream.frames - self._cut
         if promised > 0 and decoded + self.damaged < promised:
-            return f"the file is damaged or cut off: {decoded} of {promised} pictures"
+            return f"the file is damaged or truncated: decoded {decoded} of {promised} frames"
         if self.damaged:
-            return f"{self.damaged} damaged pictures were left out"
+            return f"{self.damaged} damaged frames were skipped"
         return None
 
     def close(self) -> None:
@@ -340,7 +347,7 @@ class FFmpegReader:
 
 @contextlib.contextmanager
 def _listening(wanted: bool, *, errors_only: bool = False) -> Iterator[list[tuple[int, str, str]]]:
-    """Gives what FFmpeg's log says meanwhile, if that is *wanted*."""
+    """Captures FFmpeg's log within the block, if *wanted*."""
     import av
 
     if not wanted:
@@ -356,7 +363,7 @@ def _listening(wanted: bool, *, errors_only: bool = False) -> Iterator[list[tupl
 
 
 def _strict_decoder(context: VideoCodecContext) -> VideoCodecContext:
-    """Returns a decoder that tells of damage: FFmpeg's own for VP9 shows whatever it has."""
+    """Returns a decoder that reports damage, which FFmpeg's native VP9 decoder does not."""
     import av
 
     if context.name != "vp9":
@@ -378,7 +385,7 @@ def _prepare(source: Source, codec: str, recorded: bool, context: VideoCodecCont
     }
     context.copy_opaque = recorded
     context.thread_count = source.threads
-    # Frame threads keep as many pictures back, which a live source cannot afford.
+    # Frame threading adds one frame of latency per thread, too much for a live source.
     context.thread_type = "SLICE" if source.live else "AUTO"
 
 
@@ -389,9 +396,9 @@ def _nanoseconds(units: int | None, base: Any) -> int | None:
     return int(units * base.numerator * SECOND // base.denominator)
 
 
-# The frame rate is told or measured later; a second spent on it here would be a second without
-# frames at each reconnect. Nor are seven pictures kept back to guess in which order they are
-# decoded: they would come at once, and nobody could tell when each was taken.
+# Skip frame rate probing, which would cost a second of frames on every reconnect; the rate is
+# reported or measured later. Also avoid buffering seven frames to guess the decoding order, because
+# they would arrive together and their capture times would be lost.
 _QUICK = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe": "0"}
 
 
@@ -423,7 +430,7 @@ def _open(source: Source) -> InputContainer:
         options |= _QUICK | {
             "protocol_whitelist": "http,https,tcp,tls,crypto",
             "tls_verify": str(int(source.verify)),
-            # Of HLS, what was filmed last.
+            # start HLS at the newest segment
             "live_start_index": "-1",
         }
     else:
@@ -439,7 +446,7 @@ def _open(source: Source) -> InputContainer:
     try:
         while True:
             began = time.monotonic()
-            # What an RTSP camera answered is in FFmpeg's log and nowhere else.
+            # An RTSP camera's responses are available only from FFmpeg's log.
             with _listening(source.kind is Kind.RTSP) as log:
                 try:
                     container = av.open(name, format=form, options=options, timeout=limits)
@@ -457,7 +464,7 @@ def _open(source: Source) -> InputContainer:
 
 _REDIRECTED = re.compile(r"Status 3\d\d: Redirecting to (\S+)")
 _CHALLENGE = re.compile(r"(?im)^www-authenticate:\s*(.*)$")
-# What FFmpeg answers; of several Digest challenges it takes the last.
+# The challenges that FFmpeg supports. Of several Digest challenges it uses the last.
 _ANSWERED = re.compile(
     r"(?i:digest) (?!.*algorithm=)|(?i:digest) .*algorithm=\"?MD5|(?i:basic) +realm="
 )
@@ -470,8 +477,10 @@ def _redirected(log: Sequence[str]) -> str | None:
 
 
 def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
-    """Returns the address at which a login that was refused may succeed: FFmpeg forgets it at a
-    redirect, and does not know all ways of logging in. None if the login is wrong."""
+    """Returns an address at which rejected credentials may succeed, or None if they are wrong.
+
+    FFmpeg drops credentials on a redirect and does not support every authentication scheme.
+    """
     refused = [found[1] for line in log if (found := _FAILED.match(line))]
     if refused[-1:] not in (["401"], ["403"]) or "@" not in tried:
         return None
@@ -482,7 +491,7 @@ def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
         login = home.netloc.rpartition("@")[0]
         return moved._replace(netloc=f"{login}@{moved.netloc}").geturl()
     asked = _CHALLENGE.findall("".join(line for line in log if line.startswith("CSeq:")))
-    if asked and refused[-1] == "403":  # the login was offered
+    if asked and refused[-1] == "403":  # credentials were sent
         return None
     digests = [one for one in asked if one.lower().startswith("digest")]
     if len(asked) == 1 and _ANSWERED.match(asked[0]):
@@ -498,31 +507,31 @@ _STATUS = {
     "HTTPNotFoundError": 404,
 }
 _REFUSALS = {
-    400: "the camera does not understand the address (400)",
-    401: "the login or password is wrong (401)",
-    403: "this user may not see it (403)",
+    400: "the camera rejected the URL as invalid (400)",
+    401: "wrong user name or password (401)",
+    403: "access is denied for this user (403)",
     404: "there is no such stream (404)",
-    453: "it has no room for another viewer (453)",
-    461: "it does not send over {transport} (461)",
-    503: "it is busy (503)",
+    453: "the camera has reached its client or bandwidth limit (453)",
+    461: "the camera does not support transport over {transport} (461)",
+    503: "the camera is busy (503)",
 }
-_NO_LOGIN = "it asks for a user name and password (401), and its URL has none"
+_NO_LOGIN = "authentication is required (401); add a user name and password to the URL"
 _ELSEWHERE = (
-    "it sends to {}, which refuses to show pictures without a login (401); if that is the camera, "
-    "use its address there"
+    "redirected to {}, which requires authentication (401); if that is the camera, use that "
+    "address in the URL"
 )
 _FAILED = re.compile(r"method \w+ failed: (\d+) \(?([^)\n]*)")
 _ADVICE = {
-    "ConnectionRefusedError": "the connection was refused: nothing listens there",
-    "InvalidDataError": "not a video that FFmpeg can read, or damaged",
+    "ConnectionRefusedError": "the connection was refused; check the host and port",
+    "InvalidDataError": "the video is damaged or in a format that FFmpeg cannot read",
     "EOFError": "the server ended the connection",
 }
 
 
 def _named(source: Source, error: Any, since: float, log: Sequence[str] = ()) -> CaptureError:
-    """Converts FFmpeg's error to edgesdk's: its own text repeats the URL with its password.
+    """Converts FFmpeg's error, whose text includes the URL and password, to an edgesdk error.
 
-    log: what FFmpeg said of an RTSP camera's answers.
+    *log* holds FFmpeg's log of an RTSP camera's responses.
     """
     kind = type(error).__name__
     silent = time.monotonic() - since
@@ -534,7 +543,7 @@ def _named(source: Source, error: Any, since: float, log: Sequence[str] = ()) ->
     refused = [found for line in log if (found := _FAILED.match(line))]
     status = int(refused[-1][1]) if refused else _STATUS.get(kind, 0)
     if status:
-        words = _REFUSALS.get(status) or f"the camera says: {refused[-1][1]} {refused[-1][2]}"
+        words = _REFUSALS.get(status) or f"the camera responded: {refused[-1][1]} {refused[-1][2]}"
         if status == 401 and "@" not in source.redacted:
             words = _NO_LOGIN
         moved = _redirected(log) or source.location
@@ -543,9 +552,11 @@ def _named(source: Source, error: Any, since: float, log: Sequence[str] = ()) ->
         words = words.replace("{transport}", source.transport.upper())
         return CameraRefusal(f"{source.redacted}: {source.conceal(words)}", status)
     if any(line.startswith("Failed reading RTSP data") for line in log):
-        return CaptureError(f"{source.redacted}: the server does not answer in RTSP, and hangs up")
+        return CaptureError(
+            f"{source.redacted}: the server did not answer in RTSP and ended the connection"
+        )
     if any(line.startswith("Failed to resolve hostname") for line in log):
-        return CaptureError(f"{source.redacted}: its host name is not known")
+        return CaptureError(f"{source.redacted}: the host name is not known")
     if getattr(error, "errno", 0) == errno.EIO and source.kind in (Kind.RTSP, Kind.HTTP):
         kind = "EOFError"
     said = _ADVICE.get(kind) or source.conceal(str(error.strerror or error))

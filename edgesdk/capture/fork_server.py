@@ -1,8 +1,8 @@
-"""Starts capture workers quickly: one process has imported what they need, and forks.
+"""A fork server that starts capture workers with their imports already loaded.
 
-To start Python and import a reader takes 0.4 s of a core, for each of a hundred cameras; a fork
-takes milliseconds, and shares the memory. The server itself opens no camera and no ring, has one
-thread, and ends with whoever started it.
+Starting Python and importing a reader takes 0.4 s of CPU time per camera. A fork takes milliseconds
+and shares memory. The server is single-threaded, opens no camera or ring, and exits with its
+parent.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ __all__ = ["ForkServer", "ForkedProcess", "serve"]
 
 _NAME_BYTES = 64
 _PR_SET_PDEATHSIG = 1
-# `-m` would put the working directory first in the path, and with it a checkout of edgesdk, or
-# whatever else lies there by the name of a module.
+# `-m` would put the working directory first in the path, where an edgesdk checkout or another file
+# could shadow a module.
 _START = (
     "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.capture.fork_server import serve; serve();"
     "from edgesdk.capture.worker import main; sys.exit(main())"
 )
-# What a reader imports, also where it does so late. GStreamer's library starts threads.
+# Each reader's imports, including lazy ones. GStreamer is excluded because it starts threads.
 _MODULES = {
     "http": ("edgesdk.capture.http_reader", "httpcore", "av"),
     "synthetic": ("edgesdk.capture.synthetic",),
@@ -74,8 +74,7 @@ class ForkServer:
 
 
 class ForkedProcess:
-    """Controls a worker on its way, or running: what ``subprocess.Popen`` would be. *parent*: the
-    server's pid."""
+    """A handle like ``subprocess.Popen`` for a forked worker. *parent* is the server's pid."""
 
     def __init__(self, server: socket.socket, parent: int, order: str) -> None:
         self.parent = parent
@@ -136,9 +135,11 @@ class ForkedProcess:
 
 
 def serve() -> None:
-    """Forks for each order that comes through standard input; returns in the new processes, with
-    their pipes in place. Ends with who ordered."""
-    # httpx has a command line of its own, for which it would load click, rich and pygments.
+    """Forks for each request on standard input, and exits when that is closed.
+
+    Returns only in the child processes, with their pipes in place.
+    """
+    # httpx would otherwise import click, rich and pygments for its command line.
     sys.modules["click"] = None  # type: ignore[assignment]
     importlib.import_module("edgesdk.capture.worker")
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
@@ -159,9 +160,9 @@ def serve() -> None:
             sys.exit(0)
         kind, _, name = order.decode().partition(" ")
         for module in _MODULES.get(kind, _USUAL):
-            with contextlib.suppress(ImportError):  # the worker says what it lacks
+            with contextlib.suppress(ImportError):  # the worker reports missing modules
                 importlib.import_module(module)
-        gc.freeze()  # a collection in one process would copy what all share
+        gc.freeze()  # a collection in a child would copy the shared pages
         pid = os.fork()
         if pid == 0:
             signal.set_wakeup_fd(-1)
@@ -174,7 +175,7 @@ def serve() -> None:
                 os.close(descriptor)
             _show(name)
             return
-        with contextlib.suppress(OSError):  # who ordered it has given it up
+        with contextlib.suppress(OSError):  # the requester has given up
             os.write(theirs[3], b"%d " % pid)
         lives[pid] = theirs.pop()
         for descriptor in theirs:
@@ -187,7 +188,7 @@ def _bury(lives: dict[int, int]) -> None:
         if not pid:
             return
         life = lives.pop(pid)
-        with contextlib.suppress(OSError):  # nobody wants to know any more
+        with contextlib.suppress(OSError):  # the requester no longer listens
             os.write(life, b"%d " % os.waitstatus_to_exitcode(status))
         os.close(life)
 

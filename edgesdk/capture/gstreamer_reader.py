@@ -21,7 +21,7 @@ __all__ = ["open_pipeline"]
 
 SECOND = 1_000_000_000
 TAIL = "videoconvert ! video/x-raw,format=BGR"
-# What a Jetson's camera and decoders give lies in memory that only NVIDIA's elements read.
+# A Jetson's camera and decoders output to memory that only NVIDIA's elements can read.
 _NVIDIA = re.compile(r"\b(nvarguscamerasrc|nvv4l2decoder|nvv4l2camerasrc|memory:NVMM)\b")
 FROM_NVIDIA = "nvvidconv ! video/x-raw,format=BGRx"
 
@@ -55,7 +55,7 @@ class _GObjectReader:
         self.damaged = 0
         self._source, self._gst = source, gst
         gst.init(None)
-        # leaky: the pipeline's clock goes on, and what was not fetched is of no use to anyone.
+        # Drop old buffers: the pipeline's clock keeps running, so unfetched frames are stale.
         sink = "appsink name=edgesdk max-buffers=2 drop=true sync=false"
         try:
             self._pipeline = gst.parse_launch(f"{completed(source.location)} ! {sink}")
@@ -92,9 +92,9 @@ class _GObjectReader:
     ) -> None:
         mapped, info = buffer.map(self._gst.MapFlags.READ)
         if not mapped:
-            raise _error(self._source, "a buffer cannot be mapped")
+            raise _error(self._source, "cannot map a GStreamer buffer")
         try:
-            # GStreamer pads the rows of a BGR picture to four bytes.
+            # GStreamer pads BGR rows to a multiple of four bytes.
             pitch = -(-width * 3 // 4) * 4
             pixels = np.frombuffer(info.data, np.uint8)[: height * pitch].reshape(height, pitch)
             rows = slot[: height * stride].reshape(height, stride)
@@ -133,7 +133,7 @@ class _OpenCvReader:
         pipeline = f"{completed(source.location)} ! appsink max-buffers=2 drop=true sync=false"
         self._capture = cv2.VideoCapture(pipeline, cv2.CAP_GSTREAMER)
         if not self._capture.isOpened():
-            raise _error(source, "the pipeline does not start")
+            raise _error(source, "the pipeline failed to start")
         self._rate = float(self._capture.get(cv2.CAP_PROP_FPS))
 
     def __iter__(self) -> Iterator[DecodedPicture]:

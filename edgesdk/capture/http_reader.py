@@ -1,4 +1,4 @@
-"""Reads cameras over HTTP: an endless stream of JPEGs, or one JPEG at each request."""
+"""Reads HTTP cameras: a continuous MJPEG stream, or one snapshot per request."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 __all__ = ["CameraClient", "HttpReader", "NotJpeg"]
 
-# A JPEG of the best quality has about one byte a pixel; more is not a picture.
+# A JPEG at maximum quality has about one byte per pixel, so anything larger is invalid.
 BYTES_PER_PIXEL_MAX = 3
 SMALLEST_LIMIT = 1 << 20
-# Pictures in a row that cannot be decoded before the connection is given up.
+# Consecutive undecodable frames after which the connection is closed.
 GARBAGE_PICTURES = 30
 REDIRECTS_MAX = 5
 # A camera that was busy is asked again after so long at most, however long the interval is.
@@ -41,17 +41,17 @@ BUSY_WAIT = 1.0
 _LINE_MAX = 1 << 16
 
 _ANSWERS = {
-    401: "the login or password is wrong (401)",
-    403: "this user may not see it (403)",
+    401: "wrong user name or password (401)",
+    403: "access is denied for this user (403)",
     404: "there is no such stream (404)",
 }
-_NO_LOGIN = "it asks for a user name and password (401), and its URL has none"
+_NO_LOGIN = "authentication is required (401); add a user name and password to the URL"
 
 
-# How a picture begins that is no JPEG, and its decoder. These come as snapshots only.
+# Signatures and decoders of non-JPEG images, which are supported only as snapshots.
 _STILLS = ((b"\x89PNG\r\n", "png"), (b"RIFF....WEBP", "webp"), (b"BM....\0\0\0\0", "bmp"))
 
-# Where no JPEG begins in so many bytes, it is something else: video in another form.
+# If no JPEG starts within this many bytes, the response is another video format.
 _SEARCHED_BYTES = 1 << 14
 
 
@@ -85,7 +85,7 @@ class CameraClient:
             self._trusted.check_hostname = False
             self._trusted.verify_mode = ssl.CERT_NONE
         self._client = httpx.Client(
-            # Cameras are in the LAN: no proxy of the environment, nor a login of ~/.netrc.
+            # Cameras are on the LAN: ignore proxy variables and ~/.netrc.
             trust_env=False,
             transport=_Transport(self._trusted, private=private),
             timeout=httpx.Timeout(timeout, read=2 * timeout),
@@ -124,10 +124,10 @@ class CameraClient:
         words = _NO_LOGIN if code == 401 and login is None else words
         if login is not None and _refuses(response) and not self._is_home(there):
             words = (
-                f"go to {there.scheme}://{there.netloc.decode()}, which refuses to show pictures "
-                f"without a login ({code}); if that is the camera, use its address there"
+                f"redirected to {there.scheme}://{there.netloc.decode()}, which requires "
+                f"authentication ({code}); if that is the camera, use that address in the URL"
             )
-        raise CameraRefusal(f"the server says: {words}", code)
+        raise CameraRefusal(f"the server responded: {words}", code)
 
     def _follow(self) -> httpx.Response:
         request: httpx.Request | None = self._client.build_request("GET", self._url)
@@ -136,7 +136,7 @@ class CameraClient:
                 assert request is not None
                 request.extensions = {**request.extensions, "connected": deadline.watch}
                 if self._load_authorities and request.url.scheme == "https":
-                    # Not before: it takes as long as all else up to the first picture.
+                    # Loaded lazily: it takes as long as everything else up to the first frame.
                     self._trusted.load_default_certs()
                     self._load_authorities = False
                 login = self._login if self._is_home(request.url) else None
@@ -226,7 +226,7 @@ class _Answer(http.client.HTTPResponse):
         """Reads the first line; of some cameras it is ``ICY 200 OK``."""
         line = self.fp.readline(_LINE_MAX).decode("latin-1")
         if not line:
-            raise ConnectionResetError("the server hangs up without an answer")
+            raise ConnectionResetError("the server ended the connection without a response")
         found = re.match(r"\s*(HTTP/1\.1)?(?:HTTP\S*|ICY)?\s+(\d{3})\s*(.*)", line, re.IGNORECASE)
         if found is None:
             raise http.client.BadStatusLine(line[:80])
@@ -249,7 +249,7 @@ class _Body(httpx.SyncByteStream):
 
 
 def _refuses(response: httpx.Response) -> bool:
-    """Returns whether a login may help: some cameras answer 403, or show a page with a form."""
+    """Returns whether credentials may help. Some cameras return 403 or a sign-in form."""
     page = response.status_code == 200 and _kind(response) == "text/html"
     return page or response.status_code in (401, 403)
 
@@ -276,7 +276,7 @@ class _Deadline:
         self._timer.cancel()
 
     def watch(self, connected: socket.socket) -> None:
-        """Learns of each connection, before anything is said on it."""
+        """Observes each new connection before any data is sent on it."""
         self._socket = connected
 
     def _expire(self) -> None:
@@ -293,35 +293,34 @@ def _named(error: Exception, timeout: float, *, expired: bool = False) -> Captur
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ConnectionRefusedError):
-            return CaptureError("the connection was refused: nothing listens there")
+            return CaptureError("the connection was refused; check the host and port")
         if isinstance(cause, ssl.SSLCertVerificationError):
             return CaptureError(
-                f"its certificate is not trusted ({cause.verify_message}); edge.verify=0 accepts it"
+                f"the server's certificate is not trusted ({cause.verify_message}); set "
+                "edge.verify=0 to accept it"
             )
         if isinstance(cause, socket.gaierror):
-            return CaptureError(f"its host name is not known ({cause.strerror})")
+            return CaptureError(f"the host name is not known ({cause.strerror})")
         if isinstance(cause, OSError) and cause.strerror:
             return CaptureError(cause.strerror)
         cause = cause.__cause__ or cause.__context__
     if isinstance(error, httpx.RemoteProtocolError):
-        return NotJpeg(f"not an HTTP answer that can be read ({error})")
+        return NotJpeg(f"invalid HTTP response ({error})")
     if isinstance(error, httpx.UnsupportedProtocol):
-        return CaptureError("the server redirects to something that is not HTTP")
+        return CaptureError("the server redirects to a URL that is not HTTP")
     return CaptureError(str(error) or type(error).__name__)
 
 
 class HttpReader:
-    """Reads the JPEGs that a server sends, whatever it says about them, and single pictures of
-    other kinds.
+    """Reads JPEGs from a server regardless of its headers, and snapshots in other formats.
 
-    An answer with one picture is a snapshot, and is asked for again at each interval; one with more
-    is a stream. A snapshot that fails now and then is one picture less.
-
-    *sleep* waits for the next snapshot.
+    A response with one image is a snapshot, which is requested again at each interval. A response
+    with more is a stream. An occasional failed snapshot only loses that frame. *sleep* waits for
+    the next snapshot.
 
     Raises:
-        CaptureError: as the server says, or silent for too long.
-        NotJpeg: the server sends something else; FFmpeg may know what it is.
+        CaptureError: the server returned an error or timed out.
+        NotJpeg: the server sends another format, which FFmpeg may support.
     """
 
     def __init__(
@@ -363,7 +362,7 @@ class HttpReader:
             yield picture
 
     def _pictures(self) -> Generator[tuple[bytes, int], None, None]:
-        """Yields each picture with the time at which it was complete."""
+        """Yields each image with the time at which it was fully received."""
         source, ticks, good = self._source, 0, time.monotonic()
         while True:
             count = 0
@@ -372,8 +371,8 @@ class HttpReader:
                     count, good = count + 1, time.monotonic()
                     yield data, time.monotonic_ns()
             except CaptureError:
-                # The first request tells whether this is a camera at all; a stream that broke off
-                # is connected to anew; and a camera that takes snapshots may be busy for a while.
+                # Fail if the first request fails or a stream breaks, so that it is reconnected. A
+                # snapshot camera may be temporarily busy.
                 if not self._snapshots or time.monotonic() - good > (
                     source.interval + 2 * source.timeout
                 ):
@@ -393,7 +392,7 @@ class HttpReader:
             raise self._error(error) from None
 
     def _body(self, response: httpx.Response) -> Iterator[bytes]:
-        """Yields the pictures of one response, damaged ones too."""
+        """Yields the images of one response, including damaged ones."""
         splitter, found, searched = JpegSplitter(self._bytes_max), 0, 0
         patience = 2 * self._source.timeout
         until = time.monotonic() + patience
@@ -408,10 +407,10 @@ class HttpReader:
                 if still or (not found and _still(chunk)):
                     still += chunk
                     if len(still) > self._bytes_max:
-                        raise CaptureError(f"a picture of over {self._bytes_max} bytes")
+                        raise CaptureError(f"an image is larger than {self._bytes_max} bytes")
                     continue
                 for picture in splitter.feed(chunk):
-                    # Only a whole picture is a sign of life: a drop every second is not.
+                    # Only a complete image resets the timeout, not a trickle of bytes.
                     until, found = time.monotonic() + patience, found + 1
                     yield picture
                     if one:
@@ -427,20 +426,19 @@ class HttpReader:
             failure = _named(error, patience)
         finally:
             response.close()
-        # A length that promised more than came, or a connection that nobody closes, ends a
-        # snapshot too: whether it is whole is the decoder's to say.
+        # A short body or a connection that stays open also ends a snapshot. The decoder determines
+        # whether it is complete.
         for picture in [bytes(still)] if still else splitter.finish():
             found += 1
             yield picture
         if failure is not None and (found != 1 or kind.startswith("multipart/")):
             raise self._error(failure)
         if not found:
-            words = f"no picture in its answer of type {kind!r}; expected JPEGs, a PNG, WebP or BMP"
+            words = f"no image in the response of type {kind!r}; expected JPEGs, a PNG, WebP or BMP"
             raise self._error(NotJpeg(words))
 
     def _decode(self, data: bytes) -> tuple[VideoFrame, int] | None:
-        """Returns the picture and its mean quantisation, -1 if it has none; None if it is
-        damaged."""
+        """Returns the frame and its mean quantisation (-1 if none), or None if it is damaged."""
         import av
 
         codec, qp = _still(data) or "mjpeg", -1
@@ -460,7 +458,7 @@ class HttpReader:
         self.damaged += 1
         self._garbage += 1
         if self._garbage >= GARBAGE_PICTURES:
-            raise self._error(f"{GARBAGE_PICTURES} pictures in a row were damaged or cut off")
+            raise self._error(f"{GARBAGE_PICTURES} consecutive frames were damaged or truncated")
         return None
 
     def _error(self, what: object) -> CaptureError:
@@ -477,7 +475,7 @@ class HttpReader:
 
 
 def _still(data: bytes) -> str:
-    """Returns the decoder of a picture that is no JPEG, by its first bytes; else nothing."""
+    """Returns the decoder for a non-JPEG image by its signature, if there is one."""
     return next((codec for begin, codec in _STILLS if re.match(begin, data, re.DOTALL)), "")
 
 
@@ -486,6 +484,6 @@ def _decoder(source: Source, codec: str) -> VideoCodecContext:
 
     context = cast("VideoCodecContext", av.CodecContext.create(codec, "r"))
     context.thread_count = 1
-    # Without "explode" half a picture passes for a whole one, completed by an earlier one.
+    # Without "explode", a truncated image is silently completed from the previous one.
     context.options = {"max_pixels": str(source.max_pixels), "err_detect": "crccheck+explode"}
     return context

@@ -23,9 +23,9 @@ _BOUNDARY_LINE = re.compile(rb"\n--[\x20-\x7e]{1,200}\r?\n")
 _NEXT_PART = re.compile(_END + rb"\s{0,4}--[\x20-\x7e]{1,200}\r?\n")
 _NEWEST_BYTES = 1 << 17
 _HEADER_MAX = 1024
-# Some encoders fill up what lies before the end mark.
+# Some encoders add padding before the end marker.
 _FILLED_MAX = 32
-# After so many odd pictures more than others, that is how the camera writes them.
+# If odd frames outnumber normal ones by more than this, they are normal for the camera.
 _ODD_MOST = 2
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length\s*:\s*([0-9]{1,12})\s*\n", re.IGNORECASE)
 
@@ -43,7 +43,7 @@ class JpegHeader:
 
 
 def read_header(data: bytes | memoryview) -> JpegHeader:
-    """Walks the segments up to the start of frame; looks at nothing behind it.
+    """Parses the segments up to the start-of-frame marker, and nothing after it.
 
     Raises:
         DamagedJpeg: not a JPEG, or damaged before its size is known.
@@ -78,7 +78,7 @@ def read_header(data: bytes | memoryview) -> JpegHeader:
                 break
             return JpegHeader(width, height, qp)
         at += length
-    raise DamagedJpeg("the JPEG has no size: it is damaged or cut off")
+    raise DamagedJpeg("the JPEG header has no size: the image is damaged or truncated")
 
 
 def _luminance(body: bytes | memoryview) -> int:
@@ -95,26 +95,26 @@ def _luminance(body: bytes | memoryview) -> int:
 
 
 class JpegCheck:
-    """Tells which of a camera's pictures were overwritten in part. For one thread.
+    """Detects partly overwritten JPEGs from a camera. Not thread-safe.
 
-    FFmpeg's decoder tells of data that end too early, and takes others in their place for a
-    picture. A third of its time is spent here, where simplejpeg is installed; else all is whole,
-    and so is a picture of more than *max_pixels*, which nobody decodes.
+    FFmpeg's decoder reports truncated data but accepts overwritten data. This check costs a third
+    of the decoding time. Every image passes if simplejpeg is not installed, as does an image above
+    *max_pixels*, which is never decoded.
     """
 
     def __init__(self, max_pixels: int) -> None:
         self._max_pixels = max_pixels
-        self._odd = 0  # pictures with data that belong to none, less those without
+        self._odd = 0  # images with extraneous data, minus those without
 
     def is_whole(self, data: bytes) -> bool:
         whole = _is_exact(data, self._max_pixels)
         self._odd += -1 if whole else 1
-        # Some cameras end each picture with hundreds of bytes of their own, and browsers show it.
+        # Some cameras append hundreds of vendor bytes to every image, which browsers accept.
         return whole or self._odd > _ODD_MOST
 
 
 def _is_exact(data: bytes, max_pixels: int) -> bool:
-    """Returns whether the coded data make up the picture, no more and no less."""
+    """Returns whether the entropy-coded data has exactly the length that the image needs."""
     try:
         simplejpeg = importlib.import_module("simplejpeg")
     except ImportError:
@@ -134,21 +134,20 @@ def _is_exact(data: bytes, max_pixels: int) -> bool:
 
 
 class JpegSplitter:
-    """Finds the JPEGs in a stream of bytes, whatever is said about them or lies between them.
+    """Extracts JPEGs from a byte stream, regardless of the framing around them. Pure.
 
-    What cameras write around their pictures is often wrong: no boundary before the first one,
-    boundaries with other dashes than promised, lengths that do not fit, no headers at all. A JPEG
-    says itself where it begins, and its data where it ends. One that was cut off ends at the next
-    boundary line or picture. Pure: bytes in, pictures out.
+    Cameras often get the multipart framing wrong: no initial boundary, different dashes than
+    declared, wrong lengths, or no headers. The splitter therefore relies on the JPEG's own start
+    and end markers. A truncated JPEG ends at the next boundary line or image.
 
     Raises:
-        CaptureError: a picture without end grows over *bytes_max*.
+        CaptureError: an unterminated image exceeds *bytes_max*.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self._max = bytes_max
         self._buffer = bytearray()
-        # Where the picture's coded data begin; 0 while its headers are not whole.
+        # Offset of the image's entropy-coded data, or 0 while its headers are incomplete.
         self._data = 0
         self._searched = 0
         # Content-Length spares the search where it proves right.
@@ -157,19 +156,19 @@ class JpegSplitter:
 
     @property
     def begun(self) -> bool:
-        """Returns whether a picture has begun, of which more is to come."""
+        """Whether an image has started but is not yet complete."""
         return self._buffer.startswith(_BEGIN)
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Takes some more bytes; gives each picture that is whole now, or cut off for good."""
+        """Adds bytes, and produces each image that is now complete or definitely truncated."""
         self._buffer += data
         while self._begin() and (end := self._end()):
             yield self._take(end)
         if len(self._buffer) > self._max and self.begun:
-            raise CaptureError(f"a picture without end is over the limit of {self._max} bytes")
+            raise CaptureError(f"an unterminated JPEG is over the limit of {self._max} bytes")
 
     def finish(self) -> Iterator[bytes]:
-        """Gives what is left when the stream has ended: the last picture may have no end."""
+        """Produces the remainder at the end of the stream. The last image may be unterminated."""
         self._length, self._lengths_fit = 0, False
         yield from self.feed(b"")
         if self._begin():
@@ -182,7 +181,7 @@ class JpegSplitter:
         return picture
 
     def _begin(self) -> bool:
-        """Drops what is before the next picture, but for what its headers say."""
+        """Discards the bytes before the next image, after reading their headers."""
         if self.begun:
             return True
         at = self._buffer.find(_BEGIN)
@@ -190,16 +189,15 @@ class JpegSplitter:
         said = _CONTENT_LENGTH.findall(between)
         if said and self._lengths_fit:
             self._length = int(said[-1])
-        # The last bytes may be the beginning of a picture, or of a header.
+        # The last bytes may be the start of an image or header.
         del self._buffer[: at if at >= 0 else max(0, len(self._buffer) - _HEADER_MAX)]
         return at >= 0
 
     def _end(self) -> int:
-        """Returns where the picture at the beginning of the buffer ends; 0 if that has not come
-        yet."""
+        """Returns the end offset of the first image in the buffer, or 0 if it is incomplete."""
         buffer, length = self._buffer, self._length
         if 4 < length <= self._max:
-            # One that is too long would hold back the pictures behind this one.
+            # An overstated length would delay the following images.
             if len(buffer) < length and not _NEXT_PART.search(buffer[-_NEWEST_BYTES:]):
                 return 0
             if buffer[length - 2 : length] == _END:
@@ -220,7 +218,7 @@ class JpegSplitter:
         return 0
 
     def _pass_headers(self) -> bool:
-        """Walks the segments before the coded data: a preview in one of them is no picture."""
+        """Skips the header segments, so that an embedded thumbnail is not taken for an image."""
         at = max(2, self._searched)
         while at + 4 <= len(self._buffer):
             if self._buffer[at] != 0xFF:

@@ -1,4 +1,4 @@
-"""Logs in to cameras: HTTP ones, and RTSP ones that ask in ways which FFmpeg does not know."""
+"""Camera authentication for HTTP, and for the RTSP schemes that FFmpeg does not support."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ _HEAD_BYTES = 1 << 16
 
 
 class CameraLogin(httpx.Auth):
-    """Answers a Digest challenge as httpx does, also where the camera writes it oddly; sends Basic
-    credentials at once where :attr:`basic` says so."""
+    """Digest authentication as in httpx, but tolerant of malformed challenges.
+
+    Sends Basic credentials preemptively if :attr:`basic` is set.
+    """
 
     def __init__(self, user: str, password: str) -> None:
         self._basic = httpx.BasicAuth(user, password)
@@ -38,7 +40,7 @@ class CameraLogin(httpx.Auth):
         if self.basic:
             yield from self._basic.auth_flow(request)
             return
-        # Twice, since the first answer may only say that the number used once is old.
+        # Try twice, because the first response may only report a stale nonce.
         for _ in range(2):
             flow = self._digest.auth_flow(request)
             response = yield next(flow)
@@ -77,16 +79,15 @@ def _digest_challenge(response: httpx.Response) -> str:
 
 
 class RtspLogin(threading.Thread):
-    """Adds the login to what FFmpeg asks of one RTSP camera, as a proxy for one connection.
+    """A single-connection proxy that authenticates FFmpeg's requests to an RTSP camera.
 
-    FFmpeg answers Digest challenges by MD5 alone, and sends Basic credentials only where it is
-    asked for them by the letter; newer cameras want SHA-256, and some older ones do not ask.
-    FFmpeg opens :attr:`location`. The thread ends with the connection, or if none comes in time.
-
-    *basic*: send Basic credentials at once.
+    FFmpeg supports only MD5 for Digest, and sends Basic credentials only after a well-formed
+    challenge. Newer cameras require SHA-256, and some older ones send no challenge. FFmpeg opens
+    :attr:`location`. The thread exits with the connection, or if none arrives in time. With
+    *basic*, Basic credentials are sent preemptively.
 
     Raises:
-        OSError: the camera does not let itself be connected to.
+        OSError: the connection to the camera failed.
     """
 
     def __init__(self, url: str, *, basic: bool, timeout: float) -> None:
@@ -108,7 +109,7 @@ class RtspLogin(threading.Thread):
         self._camera.settimeout(None)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.settimeout(timeout)
-        # Only who knows the word is logged in; others on this machine could be faster.
+        # The secret path keeps other local users from using the credentials by connecting first.
         here = f"rtsp://127.0.0.1:{self._listener.getsockname()[1]}/{secrets.token_hex()}"
         self._here = here.encode()
         self.location = here + parts._replace(scheme="", netloc="").geturl()
@@ -156,7 +157,7 @@ class RtspLogin(threading.Thread):
         return b"\r\n".join([first, *([f"Authorization: {said}".encode()] if said else []), rest])
 
     def _answer(self, viewer: socket.socket) -> None:
-        """Passes on what the camera sends, but for challenges that can be answered."""
+        """Forwards the camera's data, except for challenges that this proxy can answer."""
         with contextlib.suppress(OSError, ValueError):
             for received in _messages(self._camera.makefile("rb")):
                 is_packet = received[:1] == b"$"
@@ -170,7 +171,7 @@ class RtspLogin(threading.Thread):
             viewer.shutdown(socket.SHUT_RDWR)
 
     def _again(self, message: bytes) -> bytes | None:
-        """Returns the last request with another login, if *message* asks for it."""
+        """Returns the last request with new credentials, if *message* is a challenge."""
         first, *lines = message.decode(errors="replace").partition("\r\n\r\n")[0].split("\r\n")
         if self._exchange is None or first.split()[1:2] != ["401"]:
             return None

@@ -1,7 +1,7 @@
-"""Asks a camera for its streams by ONVIF: three questions of its SOAP services.
+"""Lists a camera's streams with three ONVIF SOAP requests.
 
-A library for all of ONVIF (zeep with its hundred schema files) would be larger than edgesdk's
-capture; what is asked here has been the same since ONVIF 2.0 of 2010.
+A full ONVIF library (zeep with about a hundred schema files) would be larger than this package, and
+these requests have not changed since ONVIF 2.0 (2010).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SECURITY = "http://docs.oasis-open.org/wss/2004/01/oasis-200401-wss"
 
 
 class _Refused(httpx.HTTPError):
-    """Reports a service that wants a login, or another one."""
+    """The service requires credentials, or rejected those that were sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,8 @@ class _Service:
         try:
             answer = self.ask(_DEVICE, "GetSystemDateAndTime", login=False)
         except _Refused:
-            return  # against the standard it wants a login for this too: its clock may be right
+            # It requires authentication here too, against the standard; assume its clock is right.
+            return
         utc = next(answer.iter(f"{{{_SCHEMA}}}UTCDateTime"), None)
         if utc is not None:
             names = ("Year", "Month", "Day", "Hour", "Minute", "Second")
@@ -174,13 +175,13 @@ class _Service:
             for chunk in response.iter_bytes():
                 data += chunk
                 if len(data) > ANSWER_BYTES_MAX or time.monotonic() > end:
-                    raise httpx.DecodingError("an ONVIF answer without end")
+                    raise httpx.DecodingError("the ONVIF response is too large")
         if response.status_code in (401, 403) or b"NotAuthorized" in data:
-            has_login = "the login or password is wrong"
-            raise _Refused(has_login if self._user else "it asks for a user name and password")
+            has_login = "wrong user name or password"
+            raise _Refused(has_login if self._user else "a user name and password are required")
         answer = read_xml(data)
         if response.status_code != 200:
-            raise httpx.HTTPError(_text(answer, "Text") or f"it says {response.status_code}")
+            raise httpx.HTTPError(_text(answer, "Text") or f"HTTP status {response.status_code}")
         return answer
 
     def _header(self) -> str:
@@ -205,7 +206,7 @@ def read_xml(data: bytes) -> ElementTree.Element:
     """Returns the document in *data*. Raises ParseError for all that is none."""
     try:
         return ElementTree.fromstring(data)  # noqa: S314 (expat bounds entities)
-    except (LookupError, ValueError) as error:  # it names an encoding that nobody knows
+    except (LookupError, ValueError) as error:  # the response declares an unknown encoding
         raise ElementTree.ParseError(str(error)) from None
 
 

@@ -1,7 +1,7 @@
-"""Follows the parameter sets of an H.264 or H.265 stream, which each recorded file needs.
+"""Tracks the parameter sets of an H.264 or H.265 stream, which every recorded file needs.
 
-A camera may send them in its SDP, with each key frame, or once; and it sends new ones when its
-resolution or profile is changed.
+A camera may send them in its SDP, with each keyframe, or only once. It sends new ones when its
+resolution or profile changes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Converts decoded pictures to upright BGR in a slot of a ring.
+"""Converts decoded frames to upright BGR directly in a ring slot.
 
-PyAV converts only into a picture of its own, from which the pixels would have to be copied once
-more. So libswscale is called directly: the very library that PyAV has loaded, by the five
-functions of it that have not changed in fifteen years. Where it cannot be found (a PyAV linked
-statically), PyAV's conversion and the copy do the same more slowly.
+PyAV converts only into its own buffers, which would cost an extra copy. This module therefore calls
+the libswscale that PyAV has loaded, using five functions whose interface has been stable for
+fifteen years. If the library is not found (a statically linked PyAV), it falls back to PyAV's
+conversion and a copy.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ _BICUBIC = 4
 _ONE = 1 << 16
 _MILLISECOND = Fraction(1, 1000)
 
-# A pixel that is wider or higher than this is a mistake in the stream, and one that is square to
-# within a fiftieth is not worth a resize.
+# A pixel aspect ratio beyond this is an error in the stream. One within 2 % of square is not worth
+# a resize.
 _ASPECT_MAX = 3.0
 _SQUARE = 0.02
 # delta_qp in AVVideoBlockParams, behind src_x, src_y, w, h.
@@ -65,23 +65,21 @@ _DELTA_QP = slice(16, 20)
 
 
 def row_bytes(width: int) -> int:
-    """Returns the bytes from row to row of a BGR picture: three a pixel, for *width* rounded up to
-    16.
+    """Returns the stride of a BGR frame: 3 bytes per pixel, with *width* rounded up to 16.
 
-    FFmpeg converts 8 or 16 pixels at a time. With a tighter stride it leaves the last ones out, or
-    writes them past the end of the row. The usual widths are multiples of 16, and then a picture
-    has no padding.
+    FFmpeg converts 8 or 16 pixels at a time. With a tighter stride it skips the last pixels or
+    writes past the end of the row. Common widths are multiples of 16 and need no padding.
     """
     return -(-width // 16) * 48
 
 
 @dataclass(slots=True, eq=False)
 class DecodedPicture:
-    """Describes a decoded picture, not yet copied anywhere.
+    """A decoded frame that has not been copied yet.
 
-    ``write(slot, stride)`` puts its BGR pixels into *slot*, uint8 of one dimension and
-    ``height * stride + SPARE_BYTES``, in one pass. It is called at most once, before the reader is
-    asked for the next picture.
+    ``write(slot, stride)`` converts it to BGR in one pass into *slot*, a one-dimensional uint8
+    array of ``height * stride + SPARE_BYTES``. Call it at most once, before requesting the next
+    frame.
     """
 
     width: int
@@ -90,9 +88,9 @@ class DecodedPicture:
     media_ns: int | None = None
     """Time within a file, or within video that arrives ahead of its time; else None."""
     taken_ns: int = 0
-    """When a live source took it, as well as can be told: nanoseconds of CLOCK_MONOTONIC."""
+    """The estimated capture time of a live frame, in nanoseconds of CLOCK_MONOTONIC."""
     colour_space: ColourSpace = ColourSpace.UNKNOWN
-    """Of the coded picture, from which the BGR pixels were made."""
+    """Refers to the encoded frame, before conversion to BGR."""
     colour_range: ColourRange = ColourRange.UNKNOWN
     frame_rate: float = 0.0
     qp: int = -1
@@ -117,14 +115,14 @@ class Reader(Protocol):
 
     @property
     def codec(self) -> str:
-        """Returns what the pictures came in, for people."""
+        """The source's codec, for display."""
         ...
 
     damaged: int
-    """Pictures and packets that were damaged, and gave no frame."""
+    """Frames and packets that were skipped because they were damaged."""
 
     def __iter__(self) -> Iterator[DecodedPicture]:
-        """Yields pictures until the source ends. Raises CaptureError, Silent among them."""
+        """Yields frames until the source ends. Raises CaptureError, including Silent."""
         ...
 
     def close(self) -> None:
@@ -133,12 +131,12 @@ class Reader(Protocol):
 
 
 class FrameConverter:
-    """Turns the decoded frames of one stream into :class:`DecodedPicture`; for one thread.
+    """Converts the decoded frames of one stream to :class:`DecodedPicture`. Not thread-safe.
 
-    A picture is upright, not mirrored, of square pixels and of one moment, as players show it:
-    rotation comes from the container, H.264's messages or EXIF; pixels that are not square are
-    resized in the same pass as the colours; of an interlaced frame one field is taken, since its
-    two were taken at different times. A frame that needs none of it costs nothing for it.
+    The output matches what a player shows: upright, not mirrored, with square pixels and
+    deinterlaced. Rotation comes from the container, H.264 messages or EXIF. Non-square pixels are
+    rescaled during colour conversion. Only one field of an interlaced frame is used, because the
+    two were captured at different times. Frames that need no correction have no extra cost.
     """
 
     def __init__(self) -> None:
@@ -149,10 +147,10 @@ class FrameConverter:
         self._graph_key: tuple[Any, ...] = ()
 
     def picture(self, frame: VideoFrame, *, aspect: float = 1.0, qp: int = -1) -> DecodedPicture:
-        """Describes *frame*; its pixels are converted when the picture is written.
+        """Wraps *frame*. Its pixels are converted when it is written.
 
-        aspect: width / height of one pixel, 0 if unknown. qp: where it is known better than the
-        decoder tells.
+        *aspect* is the pixel aspect ratio (width / height), or 0 if unknown. *qp* overrides the
+        decoder's value.
         """
         space, full = _colours(frame)
         turn, told_qp = _side_data(frame)
@@ -224,17 +222,16 @@ class FrameConverter:
         self._context, self._shape = None, ()
 
     def close(self) -> None:
-        """Frees what the conversions needed. Idempotent."""
+        """Frees the conversion contexts. Idempotent."""
         self._free()
         self._graph, self._graph_key = None, ()
 
 
 def _colours(frame: VideoFrame) -> tuple[ColourSpace, ColourRange]:
-    """Returns the colour space and range of a decoded frame; players' defaults where the stream
-    does not say.
+    """Returns the colour space and range of a decoded frame, using players' defaults if unset.
 
-    Unsaid means: the matrix of BT.709 from 1280 x 720 on and of BT.601 below, limited range; full
-    range for the ``yuvj`` formats of JPEG; sRGB for RGB formats.
+    The defaults are BT.709 from 1280 x 720 and BT.601 below, with limited range. JPEG's ``yuvj``
+    formats are full range, and RGB formats are sRGB.
     """
     name = frame.format.name
     if frame.format.is_rgb:
@@ -256,10 +253,10 @@ _QUARTERS = {
 
 
 def _side_data(frame: VideoFrame) -> tuple[str, int]:
-    """Returns what the decoder tells beside the pixels: the filters that turn the frame upright,
-    empty if it is; and the mean quantisation parameter, -1 if it is unknown.
+    """Returns the filters that make the frame upright, and its mean quantisation parameter.
 
-    H.264: 0 (lossless) to 51. Of other codecs FFmpeg's decoders keep it to themselves.
+    The filters are empty for an upright frame. The parameter is 0 (lossless) to 51 for H.264, and
+    -1 for other codecs, whose FFmpeg decoders do not export it.
     """
     from av.sidedata.sidedata import SideDataContainer
 
@@ -269,8 +266,8 @@ def _side_data(frame: VideoFrame) -> tuple[str, int]:
     try:
         entries = container(frame)
     except ValueError:
-        # PyAV 17, the last one for Python 3.10, lacks names for some of its FFmpeg's entries. It
-        # still tells quarter turns; that a picture is mirrored stays unknown.
+        # PyAV 17, the last release for Python 3.10, has no names for some side data types. It still
+        # reports rotation, but not mirroring.
         return _QUARTERS.get(frame.rotation, ""), -1
     turn, qp = "", -1
     # By number: iteration gives the entries up to PyAV 18.0, and their types from 18.1 on.
@@ -358,7 +355,7 @@ class _Scaler:
             *(width, height, source, to_width, to_height, target), _BICUBIC, None, None, None
         )
         if not context:
-            raise CaptureError(f"pictures of {width}x{height} {name} cannot be converted to BGR")
+            raise CaptureError(f"cannot convert {width}x{height} {name} frames to BGR")
         matrix = self._matrix(_MATRICES.get(space, 5))
         is_full = int(full is ColourRange.FULL)
         # RGB sources have no matrix; the call then fails, and there is nothing to set.
@@ -382,7 +379,7 @@ class _Scaler:
         target = self._Planes(slot.ctypes.data)
         done = self._scale(context, source, strides, 0, rows, target, self._Strides(stride))
         if done != to_height:
-            raise CaptureError(f"converting a {frame.width}x{frame.height} picture failed ({done})")
+            raise CaptureError(f"converting a {frame.width}x{frame.height} frame failed ({done})")
 
 
 def _mapped(stem: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Keeps untrusted sources out of private networks."""
+"""Prevents untrusted sources from connecting to private networks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def refuse_private(host: str | None) -> None:
     """Raises CaptureError if *host*, a name or an address, is unknown or resolves to an address
     that is not on the public internet. Blocks during the lookup."""
     if not all(_is_public(address) for address in _resolve(host)):
-        raise CaptureError("it leads into a private network, which only an admin's cameras may")
+        raise CaptureError(
+            "the address is in a private network, which is allowed only for an admin's cameras"
+        )
 
 
 def connect_checked(
@@ -45,7 +47,7 @@ def _resolve(host: str | None) -> list[str]:
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
-        raise CaptureError("its host name is not known") from None
+        raise CaptureError("the host name is not known") from None
     return list(dict.fromkeys(str(entry[4][0]) for entry in found))
 
 

@@ -1,8 +1,8 @@
-"""Records a camera's own stream as it came: no frame is encoded again.
+"""Records a camera's stream without re-encoding it.
 
-Packets are muxed in memory, and :mod:`~edgesdk.capture.recording_writer` takes the bytes to the
-files of :mod:`~edgesdk.capture.recording_files`. MP4 is written in fragments of one frame, so that
-a killed process loses one. Times in a file follow the camera's clock, unless that stands or jumps.
+Packets are muxed in memory, and :mod:`~edgesdk.capture.recording_writer` writes them to the files
+defined in :mod:`~edgesdk.capture.recording_files`. MP4 is written in single-frame fragments, so a
+killed process loses only one frame. Timestamps follow the camera's clock unless it stalls or jumps.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _MP4 = {
 
 @dataclass(slots=True)
 class FramePlace:
-    """Says where a frame is: its *file*, None if it is not recorded, and its time in it."""
+    """The location of a frame: its *file* (None if not recorded) and its time in that file."""
 
     file: VideoFile | None
     file_us: int
@@ -108,7 +108,7 @@ class Recorder:
         self._output: OutputContainer | None = None
         self._stream: Any = None
         self._chunks = _Chunks()
-        self._muxed = 0  # frames that the muxer has not given back yet
+        self._muxed = 0  # frames still buffered in the muxer
         self._first = False
         self._last_us = -1
         self._newest_ns = 0  # the latest frame of the files before
@@ -174,7 +174,7 @@ class Recorder:
         self._error = None
         self._muxed += 1
         if self._chunks:
-            # The muxer holds each frame back until the next one tells its duration.
+            # The muxer buffers each frame until the next one determines its duration.
             self._writer.add_video(file, self._chunks.take(), self._muxed - 1)
             self._muxed = 1
 

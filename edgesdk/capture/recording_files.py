@@ -1,8 +1,8 @@
-"""Defines the files of a recording.
+"""The on-disk layout of recordings.
 
-An hour is a folder, ``CAMERA/2026-12-17/15`` (UTC). It holds video files of about 20 s, named by
-the minute and second of their first frame (``26-05.248.mp4``), and the index ``frames``, with a row
-for each frame that reached the ring (:data:`FRAME_ROW`).
+Each hour has a directory, such as ``CAMERA/2026-12-17/15`` (UTC). It contains video segments of
+about 20 s, named by the minute and second of their first frame (``26-05.248.mp4``), and the index
+``frames``, which has one row (:data:`FRAME_ROW`) per frame written to the ring.
 """
 
 from __future__ import annotations
@@ -65,8 +65,10 @@ def video_tag(file_ms: int) -> str:
 
 @contextlib.contextmanager
 def locked_folder(folder: Path) -> Iterator[None]:
-    """Holds *folder* against other threads and processes: whoever rewrites a file of an hour must
-    not lose what another one appends meanwhile. Raises OSError."""
+    """Locks *folder* against other threads and processes. Raises OSError.
+
+    This keeps a rewrite of an hour's file from losing a concurrent append.
+    """
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         with contextlib.suppress(OSError):  # some network file systems have no locks

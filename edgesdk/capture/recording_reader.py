@@ -1,4 +1,4 @@
-"""Reads recorded pictures again, as the frames that they were when they were live."""
+"""Replays recorded frames with the same identity that they had when captured."""
 
 from __future__ import annotations
 
@@ -27,8 +27,7 @@ __all__ = [
 ]
 
 SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
-"""A picture to be read: its hour's folder in the camera's (``2026-12-17/15``), and whether anybody
-will look at its pixels."""
+"""A frame to read: its hour directory (``2026-12-17/15``), and whether its pixels are needed."""
 
 
 VIDEO_FOLDER = "video"
@@ -44,25 +43,25 @@ def read_selection(source: Source) -> NDArray[np.void]:
             return np.zeros(0, SELECTED_ROW)
         return np.memmap(source.location, SELECTED_ROW, mode="r")
     except (OSError, ValueError) as error:
-        raise CaptureError(f"{source.location}: not a selection of pictures: {error}") from None
+        raise CaptureError(f"{source.location}: invalid frame selection: {error}") from None
 
 
 class RecordedFrames:
-    """Tells of each picture that a ``recording:`` source plays which frame it was."""
+    """Maps each frame played by a ``recording:`` source to its original identity."""
 
     def __init__(self, source: Source) -> None:
         self._rows = iter(read_selection(source))
 
     def identify(self, mono_ns: int) -> dict[str, Any]:
-        """Returns the fields of the frame that was captured at *mono_ns*, as FrameInfo has them.
+        """Returns the FrameInfo fields of the frame that was captured at *mono_ns*.
 
-        Pictures are told in the selection's order; those that could not be decoded are passed over.
+        Call it in the order of the selection. Frames that could not be decoded are skipped.
         """
         return frame_of(next(row for row in self._rows if row["mono_ns"] == mono_ns))
 
 
 def frame_of(row: np.void) -> dict[str, Any]:
-    """Returns what *row* tells of its frame, as the fields of FrameInfo."""
+    """Returns the FrameInfo fields stored in *row*."""
     return {
         "sequence": int(row["sequence"]),
         "incarnation": int(row["incarnation"]),
@@ -76,11 +75,10 @@ def frame_of(row: np.void) -> dict[str, Any]:
 
 
 class RecordingReader:
-    """Plays the pictures of a selection, from the :data:`VIDEO_FOLDER` beside it.
+    """Plays the frames of a selection from the :data:`VIDEO_FOLDER` next to it.
 
-    Files with nothing to be looked at are not opened: of their pictures nobody may look at the
-    pixels, which are whatever was in the ring's slot. A picture that cannot be decoded any more is
-    left out and counted in ``damaged``.
+    Files whose pixels are not needed are not opened. The pixels of their frames are undefined and
+    must not be read. A frame that can no longer be decoded is skipped and counted in ``damaged``.
     """
 
     def __init__(self, source: Source) -> None:

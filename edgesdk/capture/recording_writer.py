@@ -1,4 +1,4 @@
-"""Writes a camera's recording on a thread of its own, so that decoding never waits for a disk."""
+"""Writes a camera's recording on a dedicated thread, so that disk I/O never blocks decoding."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from edgesdk.capture.recording_files import (
 QUEUE_BYTES = 32 << 20
 """Video that may wait for the disk: about a minute of a 4 Mbit/s stream."""
 
-_ENTRY_BYTES = 256  # what an entry costs beside its data
+_ENTRY_BYTES = 256  # overhead per entry
 _SLOW_SECONDS = 3.0
 _IDLE_SECONDS = 0.5
 _FILE_MS = struct.Struct("<I")
@@ -83,14 +83,14 @@ class RecordingWriter:
 
     @property
     def error(self) -> str | None:
-        """Returns what is wrong with the disk now; None if nothing is."""
+        """The current disk error, or None."""
         since = self._busy_since
         if since is not None and time.monotonic() - since > _SLOW_SECONDS:
-            return "the disk does not respond"
+            return "the disk is not responding"
         return self._error
 
     def add_video(self, file: VideoFile, data: bytes, frames: int, *, last: bool = False) -> None:
-        """Queues *data*, which holds so many *frames*; *last* ends the file."""
+        """Queues *data*, which contains *frames* frames. *last* closes the file."""
         # A frame's row follows at once, and wakes the thread for both.
         wake = last or bool(self._entries)
         self._add(_Entry(file, data, frames, b"", last), wake)
@@ -100,7 +100,7 @@ class RecordingWriter:
         self._add(_Entry(file, b"", 0, row, False), True)
 
     def close(self, timeout: float) -> None:
-        """Writes what waits, for *timeout* seconds at most. Idempotent."""
+        """Flushes the queue for up to *timeout* seconds. Idempotent."""
         self._wake.put(False)
         self._thread.join(timeout)
 

@@ -1,4 +1,4 @@
-"""Watches a ring that another process writes."""
+"""Monitors a ring that is written by an external process."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ RATE_SECONDS = 2.0
 
 
 class RingMonitor:
-    """Looks at a ring from outside, now and then. For one thread.
+    """Polls the state of a ring. Not thread-safe.
 
-    It opens the ring for each look and closes it again: a reader that stayed would be one of 32,
-    and a writer that waits until its frames are taken would wait for it.
+    The ring is opened and closed on each poll. A permanent reader would use one of the 32 reader
+    entries, and would block a writer that waits for its frames to be taken.
     """
 
     def __init__(self, ring: str, timeout: float) -> None:
@@ -42,7 +42,7 @@ class RingMonitor:
             with RingReader(self._ring) as reader:
                 return self._look(reader, now, status)
         except RingMissing:
-            return self._away(status, f"no ring {self._ring!r}; waiting for its writer")
+            return self._away(status, f"ring {self._ring!r} does not exist; waiting for its writer")
         except RingError as error:
             return self._away(status, str(error))
 
@@ -61,7 +61,10 @@ class RingMonitor:
         )
         if quiet and _ended(reader):
             return msgspec.structs.replace(
-                status, state=CameraState.ENDED, reason="its writer ended the stream", fps=0.0
+                status,
+                state=CameraState.ENDED,
+                reason="the ring's writer ended the stream",
+                fps=0.0,
             )
         if not reader.writer_alive:
             return self._away(status, f"the writer of ring {self._ring!r} is gone; waiting for it")
@@ -80,6 +83,6 @@ class RingMonitor:
 
 
 def _ended(reader: RingReader) -> bool:
-    # A ring has ended for those who have seen its last frame.
+    # A reader reports `ended` only after it has seen the last frame.
     reader.take(1, latest=True)
     return reader.ended

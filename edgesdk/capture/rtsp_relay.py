@@ -1,8 +1,8 @@
-"""Opens untrusted RTSP cameras without letting FFmpeg choose where to connect.
+"""A relay that controls which addresses FFmpeg reaches for an untrusted RTSP camera.
 
-FFmpeg resolves names and follows redirects by itself, and over UDP it sends packets to any address
-that the camera names. So it talks only to a relay on loopback, over TCP. The relay makes the
-checked connection and never passes a redirect on.
+FFmpeg resolves names and follows redirects itself, and over UDP it sends packets to any address
+that the camera names. It is therefore connected only to this loopback relay, over TCP. The relay
+checks each address before connecting and never forwards a redirect.
 """
 
 from __future__ import annotations
@@ -32,11 +32,10 @@ T = TypeVar("T")
 
 
 def open_public_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
-    """Returns what *open_source* makes of a relay to *source*, following redirects to public
-    addresses only.
+    """Calls *open_source* with a relay to *source*, following redirects to public addresses only.
 
-    Raises CaptureError, before any connection to it, if the camera or a redirect leads into a
-    private network; and what *open_source* raises.
+    Raises CaptureError, without connecting, if the camera or a redirect is in a private network.
+    Errors from *open_source* propagate.
     """
     url, basic, redirects = source.location, False, 0
     while True:
@@ -64,7 +63,7 @@ def _connect(source: Source, url: str, *, basic: bool) -> _Relay:
     try:
         return _Relay(url, basic=basic, timeout=source.timeout)
     except ConnectionRefusedError:
-        raise _error(source, "the connection was refused: nothing listens there") from None
+        raise _error(source, "the connection was refused; check the host and port") from None
     except (CaptureError, OSError) as error:
         raise _error(source, str(error)) from None
 
@@ -76,7 +75,7 @@ def _redirected(source: Source, url: str, location: str) -> str:
     except ValueError:
         raise _error(source, "the server redirects to an invalid address") from None
     if after.scheme not in ("rtsp", "rtsps"):
-        raise _error(source, "the server redirects to something that is not RTSP")
+        raise _error(source, "the server redirects to a URL that is not RTSP")
     login, at, _ = before.netloc.rpartition("@")
     home = after.hostname == before.hostname and after.scheme in (before.scheme, "rtsps")
     if home and "@" not in after.netloc:

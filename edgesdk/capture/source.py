@@ -1,4 +1,4 @@
-"""Parses the URI and options of a camera, and names it without its secrets."""
+"""Parses a camera's URI and options, and redacts its credentials for display."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _EXPECTED = (
 
 
 class Kind(str, Enum):
-    """Says how a source is read."""
+    """The type of a source, which selects its reader."""
 
     FILE = "file"
     RTSP = "rtsp"
@@ -42,14 +42,14 @@ class Kind(str, Enum):
     RING = "ring"
     SYNTHETIC = "synthetic"
     RECORDING = "recording"
-    """Pictures that this node has kept; made by :mod:`edgesdk.history`, and not named in a URI."""
+    """Frames recorded by this node. Created by :mod:`edgesdk.history`; it has no URI form."""
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a parsed source. Immutable, and safe to share between threads.
+    """A parsed source URI. Immutable and thread-safe.
 
-    ``location`` holds the credentials, if there are any: it is for the worker alone. Whatever a
-    person may see is :attr:`redacted`, or went through :meth:`conceal`; ``repr`` does so too.
+    ``location`` may contain credentials and must be passed only to the worker. For anything that
+    users can see, use :attr:`redacted` or :meth:`conceal`. ``repr`` is redacted too.
     """
 
     kind: Kind
@@ -58,71 +58,76 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     pace: Literal["real", "fast"] = "real"
     loop: bool = False
     fps: float = 0.0
-    """Frames a second, where the user said; 0 = as the source tells."""
+    """The frame rate set by the user, or 0 to use the source's own."""
     timeout: float = 5.0
-    """Seconds without a frame after which a live source is `stalled`; it is reconnected after
-    twice as long."""
+    """Seconds without a frame until a live source is `stalled`. It is reconnected after twice as
+    long.
+    """
     interval: float = 1.0
-    """Seconds from snapshot to snapshot."""
+    """Seconds between snapshots."""
     transport: Literal["tcp", "udp"] = "tcp"
     verify: bool = True
-    """Whether the certificate of an https camera is checked."""
+    """Whether the certificate of an HTTPS camera is verified."""
     private: bool = True
-    """Whether it may lead into a private network; false for what strangers name."""
+    """Whether connections to private networks are allowed. False for untrusted sources."""
     max_pixels: int = 64_000_000
-    """A frame with more pixels is refused before it is decoded."""
+    """Frames with more pixels are rejected before decoding."""
     threads: int = 1
-    """Threads of the decoder."""
+    """The number of decoder threads."""
     decode: Literal["", "software", "auto"] = ""
-    """What may decode video: the processor alone, or a chip too where one works (``auto``); empty =
-    as ``[node]`` says."""
+    """The decoder: CPU only, or a hardware decoder if one works (``auto``). Empty uses the
+    ``[node]`` setting.
+    """
     width: int = 0
     height: int = 0
     frames: int = 0
-    """Length of a synthetic scene; 0 = endless."""
+    """The length of a synthetic scene, or 0 for no limit."""
     seed: int = 0
     input_format: str = ""
-    """What a V4L2 device is asked for, such as ``mjpeg``; empty = its default."""
+    """The format requested from a V4L2 device, such as ``mjpeg``. Empty uses its default."""
 
     @property
     def live(self) -> bool:
-        """Returns whether the source never ends and is reconnected when it fails."""
+        """Whether the source never ends and is reconnected after a failure."""
         return self.kind not in (Kind.FILE, Kind.SYNTHETIC, Kind.RECORDING)
 
     @property
     def lossless(self) -> bool:
-        """Returns whether its worker waits for :meth:`CaptureSupervisor.acknowledge`
-        (``pace=fast``)."""
+        """Whether the worker waits for :meth:`CaptureSupervisor.acknowledge` (``pace=fast``)."""
         return self.pace == "fast"
 
     def conceal(self, text: str) -> str:
-        """Replaces user name, password and tokens of this source in *text* by ``***``."""
+        """Replaces this source's user name, password and tokens in *text* with ``***``."""
         return redact(text, credentials(self.location))
 
     def refuse_bomb(self, width: int, height: int) -> None:
-        """Raises CaptureError if a picture of this size is over ``max_pixels``."""
+        """Raises CaptureError if a frame of this size exceeds ``max_pixels``."""
         if width * height > self.max_pixels:
             prefix = "edge." if self.kind in (Kind.RTSP, Kind.HTTP) else ""
             raise CaptureError(
-                f"{self.redacted}: a picture of {width}x{height} is over the limit of "
-                f"{self.max_pixels} pixels; {prefix}max_pixels={width * height} would allow it"
+                f"{self.redacted}: a {width}x{height} frame is over the limit of "
+                f"{self.max_pixels} pixels; set {prefix}max_pixels={width * height} to allow it"
             )
 
     def check(self) -> None:
         """Checks that a local source exists, without opening it.
 
         Raises:
-            CaptureError: the file or device does not exist, cannot be read, or is of another kind.
+            CaptureError: the file or device is missing, unreadable or of the wrong type.
         """
         if self.kind is Kind.FILE:
             missing = "expected a video file; cameras: rtsp://..., http://... or v4l2:/dev/video0"
             words = missing, f"not a regular file; {missing}"
             _check(
-                self.location, stat.S_ISREG, os.R_OK, *words, "this user must be able to read it"
+                self.location,
+                stat.S_ISREG,
+                os.R_OK,
+                *words,
+                "give this user read access to the file",
             )
         elif self.kind is Kind.V4L2:
             words = "`ls /dev/video*` lists cameras", "not a device"
-            allowed = "is this user in the group 'video'?"
+            allowed = "add this user to the group 'video'"
             _check(self.location, stat.S_ISCHR, os.R_OK | os.W_OK, *words, allowed)
 
     def __repr__(self) -> str:
@@ -130,17 +135,17 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_source(uri: str) -> Source:
-    """Reads a source's URI; the kinds and options are those of docs/contract.md.
+    """Parses a source URI. docs/sources.md lists the source types and their options.
 
-    Pure: touches neither file system nor network (:meth:`Source.check` does).
+    Does not access the file system or the network; see :meth:`Source.check`.
 
     Raises:
-        UsageError: the text cannot mean a source, or an option is unknown or out of range.
-            The message never holds credentials.
+        UsageError: the URI is invalid, or an option is unknown or out of range. The message
+            never contains credentials.
     """
     text = uri.strip()
     if not text or "\0" in text:
-        raise UsageError(f"a source is empty; expected {_EXPECTED}")
+        raise UsageError(f"the source is empty; expected {_EXPECTED}")
     match = _SCHEME.match(text)
     scheme = match[1].lower() if match else ""
     rest = text[match.end() :] if match else text
@@ -148,7 +153,9 @@ def parse_source(uri: str) -> Source:
         return _network(scheme, text)
     if scheme == "gst":
         if not rest.strip():
-            raise UsageError("source 'gst:' has no pipeline; expected gst:videotestsrc or the like")
+            raise UsageError(
+                "source 'gst:' has no pipeline; expected a pipeline, such as gst:videotestsrc"
+            )
         return _build(Kind.GST, rest, "gst:" + redact(rest, credentials(rest)), {}, {})
     if scheme == "synthetic":
         query = rest.removeprefix("//")
@@ -169,15 +176,16 @@ def parse_source(uri: str) -> Source:
     if scheme == "ring":
         if not _RING_NAME.fullmatch(path):
             raise UsageError(
-                f"source {text!r}: a ring's name has 1 to 63 characters of a-z, 0-9, '.', '_', '-'"
+                f"source {text!r}: a ring name must be 1 to 63 characters from a-z, 0-9, '.', "
+                "'_', '-'"
             )
         return _build(Kind.RING, path, text, options, {"timeout": _TIMEOUT})
     if scheme and rest.startswith("//"):
-        raise UsageError(f"source {scheme}://...: {scheme!r} is not known; expected {_EXPECTED}")
-    if _LOGIN.match(text):  # nothing of it is shown
+        raise UsageError(f"source {scheme}://...: unknown scheme {scheme!r}; expected {_EXPECTED}")
+    if _LOGIN.match(text):  # the error must not quote any of the text
         raise UsageError(
-            "a source begins with a user name and password; a camera's address begins with rtsp:// "
-            "or http://, and a file with such a name with file:"
+            "the source begins with a user name and password but has no scheme; prefix a camera "
+            "address with rtsp:// or http://, or a file name with file:"
         )
     return _file(text, text)
 
@@ -187,19 +195,19 @@ def _without_authority(rest: str) -> str:
         return rest
     host, slash, path = rest[2:].partition("/")
     if host not in ("", "localhost"):
-        raise UsageError(f"source file://{host}/...: a file lies on this machine; write file:PATH")
+        raise UsageError(f"source file://{host}/...: only local files are supported; use file:PATH")
     return slash + path
 
 
 def _file(text: str, shown: str) -> Source:
     path, options = _split_options(text)
     if not path:
-        raise UsageError(f"source {shown!r} names no file")
+        raise UsageError(f"source {shown!r} has no file name")
     return _build(Kind.FILE, path, shown, options, _FILE_OPTIONS)
 
 
 def _network(scheme: str, text: str) -> Source:
-    # Nothing of the text is shown before it is known where its password ends.
+    # Do not quote the text in an error until the password has been located.
     try:
         parts = split_url(text)
     except ValueError as error:
@@ -211,8 +219,8 @@ def _network(scheme: str, text: str) -> Source:
             options[key[5:]] = unquote(value)
             continue
         kept.append(pair)
-        # The contract's table writes these two bare. They still reach the camera, which may mean
-        # something of its own by them.
+        # These two options are documented without the prefix. They are still sent to the camera,
+        # which may use the same names.
         if key == "interval" and scheme.startswith("http") and re.search("m?s$", value):
             options.setdefault("interval", value)
         if key == "transport" and scheme.startswith("rtsp") and value in ("tcp", "udp"):
@@ -228,7 +236,7 @@ def _network(scheme: str, text: str) -> Source:
 
 def _split_options(text: str) -> tuple[str, dict[str, str]]:
     path, mark, query = text.rpartition("?")
-    # A '?' is legal in a file's name: only key=value pairs after it are options.
+    # File names may contain '?', so treat the rest as options only if it is key=value pairs.
     if mark and _OPTIONS.fullmatch(query):
         return path, dict(parse_qsl(query, keep_blank_values=True))
     return text, {}
@@ -283,7 +291,7 @@ def _number(low: int, high: int) -> Reader:
 def _rate(text: str) -> float:
     value = float(text) if re.fullmatch(r"\d*\.?\d+", text) else math.nan
     if not 0.01 <= value <= 1000:
-        raise ValueError("expected frames a second, from 0.01 to 1000")
+        raise ValueError("expected frames per second, from 0.01 to 1000")
     return value
 
 

@@ -1,4 +1,4 @@
-"""Defines what the supervisor and a camera's worker send each other: configuration and status."""
+"""Messages between the supervisor and a capture worker: configuration and status."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from edgesdk.capture.source import Source
 __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
 
 NEXT_TRY = "; next try in "
-"""Behind it in a reason is what differs from failure to failure."""
+"""Separates the stable part of a reason from the part that changes with each retry."""
 
 
 class CameraState(str, Enum):
-    """Names what a camera is doing; the values are those of docs/contract.md."""
+    """The state of a camera, as described in docs/sources.md."""
 
     CONNECTING = "connecting"
     STREAMING = "streaming"
@@ -26,61 +26,63 @@ class CameraState(str, Enum):
 
 
 class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecated.RenamedFields):
-    """Describes one camera at one moment. Immutable; a worker writes it as a line of JSON."""
+    """An immutable snapshot of a camera's status. Workers send it as a line of JSON."""
 
     state: CameraState = CameraState.CONNECTING
     reason: str | None = None
-    """Why it is in this state, for people; without credentials."""
+    """A human-readable reason for the state, without credentials."""
     failed: bool = False
-    """With `ended`: the source could not be read, rather than came to its end."""
+    """In the state `ended`: whether the source failed instead of reaching its end."""
     frames: int = 0
-    """Frames committed to the ring, over all restarts."""
+    """Frames committed to the ring, across all restarts."""
     restarts: int = 0
-    """How often a worker died or was killed, and another took its place."""
+    """The number of times that the worker was restarted after it died or was killed."""
     fps: float = 0.0
-    """Measured over the last seconds."""
+    """The frame rate over the last few seconds."""
     width: int = 0
     height: int = 0
     codec: str = ""
     incarnation: int = 0
-    """Uninterrupted streams so far: the first frame has 1. It is the ring's epoch of the newest
-    frame. A short interruption of the same picture size begins no new one."""
+    """The number of uninterrupted streams so far, from 1: the ring epoch of the newest frame. A
+    short interruption without a change of frame size does not start a new one.
+    """
     damaged: int = 0
-    """Pictures that were damaged or cut off, or built on such: they gave no frame."""
+    """Frames skipped because they were damaged or truncated, or referenced such a frame."""
     dropped_full: int = 0
-    """Frames that found every slot of the ring held by a reader."""
+    """Frames dropped because readers held every slot of the ring."""
     unrecorded: int = 0
-    """Frames that should have been recorded and were not; :attr:`disk_error` says why."""
+    """Frames that could not be recorded. :attr:`disk_error` gives the reason."""
     unwritten: int = 0
-    """Frames that wait in memory for a disk that does not respond."""
+    """Frames buffered in memory because the disk is not responding."""
     disk_error: str | None = None
     sequence: int = -1
-    """Of the newest frame in the ring; -1 before the first."""
+    """The sequence number of the newest frame in the ring, or -1 before the first."""
     origin_ns: int = 0
-    """Of a file or scene: where its first frame lies on CLOCK_MONOTONIC, seen from the newest one:
-    it moves when the source waits or falls behind, since media time does not. 0: not known."""
+    """For a file or synthetic scene, the CLOCK_MONOTONIC time of its first frame, extrapolated from
+    the newest frame. It shifts when the source waits or falls behind. 0 means unknown.
+    """
     pid: int = 0
-    """Of the worker; 0 when none runs."""
+    """The worker's process id, or 0 if none is running."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 
 
 class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Tells a worker what to read, and where its frames go: the first line that it gets."""
+    """A worker's source and outputs, sent as the first line of its input."""
 
     name: str
     source: Source
     ring: str
     slots: int = 4
     parent: int
-    """The process id of the fork server: the worker ends when it is not its parent any more."""
+    """The fork server's process id. The worker exits when that is no longer its parent."""
     base: int = 0
-    """Sequence number before the first frame of this source; files resume behind it."""
+    """The sequence number before this source's first frame, used to resume files."""
     resume: bool = False
-    """Whether a worker before this one died: a file goes on where the ring's newest frame is."""
+    """Whether a previous worker died. A file then resumes after the ring's newest frame."""
     record: str = ""
-    """The folder in which the camera's stream is kept; empty: it is not."""
+    """The directory for recordings, or empty to disable recording."""
     copy: bool = False
-    """Whether it is only kept: nothing is decoded, and there is no ring."""
+    """Whether to record only, without decoding or a ring."""
     incarnations_before: int = 0
-    """What the results add to the ring's epochs."""
+    """The offset that results add to the ring's epochs."""

@@ -1,4 +1,4 @@
-"""Keeps one worker process a camera alive, and knows what each is doing."""
+"""Supervises one capture worker process per camera and tracks its status."""
 
 from __future__ import annotations
 
@@ -30,33 +30,35 @@ __all__ = ["CaptureSupervisor"]
 log = logging.getLogger("edgesdk.capture")
 
 TICK = 0.1
-# A worker that did not even send its heartbeat for so long holds the GIL in a library: kill it.
+# A worker that sends no heartbeat for this long is stuck in a library with the GIL, and is killed.
 SILENT_WORKER = 8.0
-# A file whose worker dies this often without one more frame has a picture that kills the decoder.
+# If a file's worker dies this often without progress, the file has a frame that crashes the
+# decoder.
 FUTILE_DEATHS = 3
 STOP_SECONDS = 0.6
-# What goes wrong is told when it begins, and then so often: a camera may be away for days.
+# A camera may be offline for days, so a problem is logged when it starts and then at this interval.
 TELL_SECONDS = 60.0
-# A line of status has some 300 bytes. A worker ruled by hostile bytes may write anything.
+# A status line has about 300 bytes, but a worker compromised by malicious input may write anything.
 LINE_BYTES_MAX = 64 * 1024
 LAST_WORDS = 2048
 
 
 @dataclass(eq=False)
 class _Camera:
-    """Holds the supervisor's state of one camera.
+    """The supervisor's state of one camera.
 
-    Only its thread changes it, but for ``acknowledged``, which is the reader's. *base* is the
-    ring's number before the first frame of this camera; None before that frame. *before* is the
-    status when the present worker was started, which counts from zero. *trouble* was told last, and
-    is told again at *tell_trouble_at*; *troubled*: its end is to be told.
+    Only the supervisor's thread modifies it, except for ``acknowledged``, which the reader sets.
+    *base* is the ring's sequence number before this camera's first frame, or None until that frame.
+    *before* is the status when the current worker started, because each worker counts from zero.
+    *trouble* is the last logged problem, which is logged again at *tell_trouble_at*. *troubled* is
+    true if recovery should be logged.
     """
 
     name: str
     source: Source
     ring: str
     slots: int
-    more: dict[str, Any]  # for its workers
+    more: dict[str, Any]  # additional worker configuration
     watch: RingMonitor | None
     status: CameraStatus = CameraStatus()  # noqa: RUF009 - immutable
     worker: _WorkerProcess | None = None
@@ -78,24 +80,25 @@ class _Camera:
         return self.status.state is CameraState.ENDED
 
     def changed(self, **changes: Any) -> CameraStatus:
-        """Returns its status with *changes*."""
+        """Returns a copy of the status with *changes* applied."""
         return msgspec.structs.replace(self.status, **changes)
 
 
 class CaptureSupervisor:
-    """Owns the capture workers of an agent; one thread for all of them.
+    """Runs and supervises all capture workers of an agent from one thread.
 
-    A source that fails or hangs, and a decoder that crashes, costs its own camera about a second
-    and no other anything. All methods may be called from any thread, but not from ``on_state``,
-    which is called by the supervisor's thread with the camera's name whenever state, reason,
-    incarnation or size change: it must be quick, and what it raises is logged.
+    A source that fails or hangs, or a decoder that crashes, interrupts its camera for about a
+    second and does not affect other cameras. All methods are thread-safe, but must not be called
+    from ``on_state``. The supervisor's thread calls ``on_state`` with the camera's name whenever
+    its state, reason, incarnation or frame size changes. The callback must return quickly, and its
+    exceptions are logged.
 
-    **Lossless sources** (``Source.lossless``, i.e. ``pace=fast``): the worker is only a few frames
-    ahead of what was acknowledged. Whoever reads the ring calls :meth:`acknowledge` as soon as it
-    took frames, and simply stops taking when it is full: every frame is then seen exactly once, and
-    none before there is a reader. A file at its own pace waits up to a second for its
-    first frame to be acknowledged, so that none is missed at the start; live sources wait for
-    nobody, and acknowledging their frames costs nothing.
+    **Lossless sources** (``Source.lossless``, that is ``pace=fast``) use backpressure: the worker
+    stays only a few frames ahead of the last acknowledgement. The ring's reader calls
+    :meth:`acknowledge` after taking frames, and stops taking them while it is busy. Every frame is
+    then read exactly once, and none is lost before the reader exists. A file played at its own
+    frame rate waits up to a second for its first frame to be acknowledged, so that its start is not
+    missed. Live sources never wait, and acknowledging their frames has no cost.
     """
 
     def __init__(self, *, on_state: Callable[[str, CameraStatus], None] | None = None) -> None:
@@ -108,7 +111,8 @@ class CaptureSupervisor:
         self._orders: list[Callable[[], None]] = []
         self._tended_at = time.monotonic()
         self._closing = False
-        # Used by this thread alone: the kernel ends a process with the *thread* that started it.
+        # Used only by the supervisor's thread: the kernel kills a child when the *thread* that
+        # started it exits.
         self._fork_server = ForkServer()
         self._thread = threading.Thread(target=self._run, name="capture", daemon=True)
 
@@ -123,18 +127,18 @@ class CaptureSupervisor:
         incarnations_before: int = 0,
         copy: bool = False,
     ) -> None:
-        """Start reading *source* into ring *ring*; returns at once.
+        """Starts reading *source* into the ring *ring*, and returns immediately.
 
-        A ring of that name whose writer is dead, left by a killed agent, is removed first. For a
-        ``ring:`` source nothing is started: its frames are watched, and :meth:`ring_name` is its
-        own name.
+        An orphaned ring of that name, left by a killed agent, is removed first. A ``ring:`` source
+        starts no worker: its ring is only monitored, and :meth:`ring_name` returns that ring's
+        name.
 
-        *record* is a folder in which the stream is kept as it comes, with the numbers that results
-        give its frames: *incarnations_before* is what they add to the ring's epochs. copy: it is
-        kept and not decoded, and there is no ring.
+        *record* is a directory in which the stream is recorded without re-encoding. Recorded frames
+        have the same numbers as in the results, which add *incarnations_before* to the ring's
+        epochs. With *copy*, the stream is recorded but not decoded, and there is no ring.
 
         Raises:
-            UsageError: a camera of this name exists already, or the supervisor is closed.
+            UsageError: a camera with this name already exists, or the supervisor is closed.
         """
         ring = source.location if source.kind is Kind.RING else ring
         more = {"record": record, "incarnations_before": incarnations_before, "copy": copy}
@@ -144,37 +148,41 @@ class CaptureSupervisor:
             if self._closing:
                 raise UsageError(f"camera {name!r}: the capture supervisor is closed")
             if name in self._cameras:
-                raise UsageError(f"camera {name!r} exists already")
+                raise UsageError(f"camera {name!r} already exists")
             self._cameras[name] = camera
             if self._thread.ident is None:
                 self._thread.start()
         self._call(lambda: self._begin(camera))
 
     def status(self, name: str) -> CameraStatus:
-        """Returns the camera's status, at most half a second old. Raises UsageError for an unknown
-        name."""
+        """Returns the camera's status, at most 0.5 s old. Raises UsageError for an unknown name."""
         return self._get(name).status
 
     def ring_name(self, name: str) -> str:
-        """Returns the ring with the camera's frames. Raises UsageError for an unknown name."""
+        """Returns the name of the camera's ring. Raises UsageError for an unknown camera."""
         return self._get(name).ring
 
     def acknowledge(self, name: str, sequence: int) -> None:
-        """Confirms that the reader took all frames up to *sequence*. Never blocks; cheap when not
-        lossless."""
+        """Confirms that the reader has taken all frames up to *sequence*.
+
+        Never blocks, and costs almost nothing for sources that are not lossless.
+        """
         camera = self._get(name)
         first_of_file = not camera.source.live and not camera.acknowledged
         if sequence <= camera.acknowledged or not (camera.source.lossless or first_of_file):
             return
         camera.acknowledged = sequence
         worker = camera.worker
-        # A full pipe needs no more care: the supervisor's thread repeats the newest number.
+        # A full pipe is harmless: the supervisor's thread resends the latest number.
         if worker is not None:
             worker.order(b"ack %d\n" % sequence)
 
     def remove(self, name: str, timeout: float = 2.0) -> None:
-        """Stops the camera's worker and removes its ring, within 1 s; waits *timeout* seconds for
-        that. Another camera may have the name at once: it begins when this one has ended."""
+        """Stops the camera's worker and removes its ring, which takes at most 1 s.
+
+        Waits up to *timeout* seconds for that. The name can be reused immediately; the new camera
+        starts when this one has stopped.
+        """
         camera = self._get(name)
         done = threading.Event()
 
@@ -189,7 +197,7 @@ class CaptureSupervisor:
         done.wait(timeout)
 
     def close(self) -> None:
-        """Stop all workers and remove their rings, within 1 s. Idempotent."""
+        """Stops all workers and removes their rings within 1 s. Idempotent."""
         with self._lock:
             self._closing = True
             if self._thread.ident is None:
@@ -246,8 +254,8 @@ class CaptureSupervisor:
                 order()
             self._tend()
         except Exception:
-            # Whatever one camera's worker brought about shall not end the care for the others.
-            log.exception("the capture supervisor met an error and goes on")
+            # An error caused by one worker must not stop the supervision of the others.
+            log.exception("unexpected error in the capture supervisor; continuing")
             time.sleep(TICK)
 
     def _begin(self, camera: _Camera) -> None:
@@ -258,7 +266,7 @@ class CaptureSupervisor:
     def _start(self, camera: _Camera) -> None:
         source = camera.source
         if source.decode == "auto" and camera.status.restarts:
-            # A chip's driver can take the worker with it.
+            # A hardware decoder's driver may have crashed the worker.
             source = msgspec.structs.replace(source, decode="software")
         try:
             worker = _WorkerProcess(
@@ -272,7 +280,7 @@ class CaptureSupervisor:
                 **camera.more,
             )
         except OSError as error:
-            self._retry(camera, f"no worker can be started: {error.strerror}")
+            self._retry(camera, f"cannot start a capture worker: {error.strerror}")
             return
         camera.worker = worker
         self._selector.register(worker.report, selectors.EVENT_READ, (camera, worker.report))
@@ -296,7 +304,7 @@ class CaptureSupervisor:
     def _take(self, camera: _Camera, said: CameraStatus) -> None:
         before = camera.status
         if said.frames and (camera.base is None or said.sequence < before.sequence):
-            # The first frames, or a ring that had to begin its numbers anew.
+            # These are the first frames, or the ring restarted its sequence numbers.
             camera.base = said.sequence - said.frames - before.frames
         if said.state is CameraState.CONNECTING and before.state is CameraState.RECONNECTING:
             said = msgspec.structs.replace(said, state=before.state, reason=before.reason)
@@ -304,7 +312,7 @@ class CaptureSupervisor:
             camera,
             msgspec.structs.replace(
                 said,
-                # By the ring's numbers: what a worker wrote in its last half second counts too.
+                # Count by ring sequence, to include frames that a dead worker had not yet reported.
                 frames=before.frames if said.frames == 0 else said.sequence - (camera.base or 0),
                 damaged=camera.before.damaged + said.damaged,
                 dropped_full=camera.before.dropped_full + said.dropped_full,
@@ -317,11 +325,11 @@ class CaptureSupervisor:
         damaged, now = camera.status.damaged, time.monotonic()
         if damaged > before.damaged and now >= camera.tell_damage_at:
             camera.tell_damage_at = now + TELL_SECONDS
-            log.warning("camera %s: damaged pictures, left out: %d so far", camera.name, damaged)
+            log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
         _tell_recording(camera, now)
 
     def _bury(self, camera: _Camera, worker: _WorkerProcess) -> None:
-        """Handles the death of a worker: another one replaces it unless its source has ended."""
+        """Handles a worker's exit, and restarts it unless its source has ended."""
         self._selector.unregister(worker.report)
         with contextlib.suppress(KeyError):
             self._selector.unregister(worker.words)
@@ -341,20 +349,20 @@ class CaptureSupervisor:
     def _retry(self, camera: _Camera, cause: str) -> None:
         wait, deaths = camera.backoff.next(), camera.backoff.failures
         if not camera.source.live and deaths >= FUTILE_DEATHS:
-            reason = f"{cause}, {deaths} times at the same frame; the file was given up"
+            reason = f"{cause}, {deaths} times at the same frame; giving up on the file"
             self._set(camera, camera.changed(state=CameraState.ENDED, failed=True, reason=reason))
             return
         if deaths == 1:
-            # At once: a decoder that crashed shall cost a second and not more.
+            # Restart immediately, so that a decoder crash costs at most a second.
             wait = 0.0
         camera.start_at = time.monotonic() + wait
-        reason = f"{cause}; another is started" + (f" in {wait:.1f} s" if wait else "")
+        reason = f"{cause}; restarting it" + (f" in {wait:.1f} s" if wait else "")
         self._set(camera, camera.changed(state=CameraState.RECONNECTING, reason=reason))
 
     def _tend(self) -> None:
-        """Does what is due: restarts, checks for silent workers, repeated acknowledgements."""
+        """Runs periodic tasks: restarts, heartbeat checks and repeated acknowledgements."""
         now = time.monotonic()
-        # Who was frozen or starved itself has not listened: that nobody spoke is not known.
+        # Time during which the supervisor itself was stalled does not count as worker silence.
         away = max(0.0, now - self._tended_at - 2 * TICK)
         self._tended_at = now
         with self._lock:
@@ -385,10 +393,10 @@ class CaptureSupervisor:
         try:
             self._on_state(camera.name, status)
         except Exception:
-            log.exception("camera %s: the callback for its state failed", camera.name)
+            log.exception("camera %s: the state callback failed", camera.name)
 
     def _tell(self, camera: _Camera, status: CameraStatus) -> None:
-        """Logs a new state: trouble once a minute, and its end."""
+        """Logs state changes. A persistent problem is logged once per minute, and on recovery."""
         level, now = logging.INFO, time.monotonic()
         if status.failed or status.state is CameraState.RECONNECTING:
             trouble = (status.reason or "").partition(NEXT_TRY)[0]
@@ -414,16 +422,16 @@ class CaptureSupervisor:
             camera.worker = None
             lost = camera.status.unrecorded + camera.status.unwritten
             if lost > camera.unrecorded_told:
-                log.warning("camera %s: recording ends; %d frames were lost", camera.name, lost)
+                log.warning("camera %s: recording stopped; %d frames were lost", camera.name, lost)
             if camera.watch is None:
                 _remove_orphan(camera.ring)
 
 
 def _tell_recording(camera: _Camera, now: float) -> None:
-    """Logs a recording's trouble once a minute, and its end, with the frames that it cost."""
+    """Logs a recording problem once per minute and on recovery, with the frames lost."""
     error, lost = camera.status.disk_error, camera.status.unrecorded
     if not error and camera.disk_troubled and camera.status.state is CameraState.STREAMING:
-        words = "recording works again"
+        words = "recording resumed"
     elif (error or lost > camera.unrecorded_told) and now >= camera.tell_disk_at:
         words, camera.tell_disk_at = error or "recording was interrupted", now + TELL_SECONDS
     else:
@@ -440,7 +448,7 @@ def _what_matters(status: CameraStatus) -> tuple[object, ...]:
 
 
 class _WorkerProcess:
-    """Runs a worker's process; ``order`` may be called from any thread.
+    """A worker process. ``order`` is thread-safe.
 
     Raises:
         OSError: the process cannot be started.
@@ -467,7 +475,7 @@ class _WorkerProcess:
         self.order(msgspec.json.encode(config) + b"\n")
 
     def order(self, line: bytes) -> bool:
-        """Write an order; False if the pipe is full or the worker is gone."""
+        """Sends a command. Returns False if the pipe is full or the worker has exited."""
         with self._lock:
             try:
                 os.write(self._orders, line)
@@ -478,7 +486,7 @@ class _WorkerProcess:
         return True
 
     def hear_report(self) -> tuple[list[CameraStatus], bool]:
-        """Statuses that arrived, and whether the worker still lives."""
+        """Returns the received status reports, and whether the worker is still alive."""
         try:
             chunk = os.read(self.report, LINE_BYTES_MAX)
         except BlockingIOError:
@@ -496,7 +504,7 @@ class _WorkerProcess:
             return [], True
 
     def hear_words(self) -> bool:
-        """Keeps the last of what the worker wrote to standard error; False at its end."""
+        """Reads the worker's standard error and keeps its tail. Returns False at end of file."""
         try:
             chunk = os.read(self.words, 65536)
         except BlockingIOError:
@@ -509,7 +517,7 @@ class _WorkerProcess:
         self._process.kill()
 
     def bury(self) -> str:
-        """Reaps the dead process; returns why it died, for people."""
+        """Reaps the process and returns a description of why it exited."""
         self.hear_words()
         try:
             code = self._process.wait(0.5)
@@ -522,12 +530,12 @@ class _WorkerProcess:
     def _cause(self, code: int) -> str:
         if code < 0:
             with contextlib.suppress(ValueError):
-                return f"the worker died of {signal.Signals(-code).name}"
+                return f"the worker was killed by {signal.Signals(-code).name}"
         lines = self._conceal(self._last_words.decode(errors="replace")).strip().splitlines()
-        return f"the worker ended with code {code}" + (f" ({lines[-1][:200]})" if lines else "")
+        return f"the worker exited with code {code}" + (f" ({lines[-1][:200]})" if lines else "")
 
     def end(self, deadline: float) -> None:
-        """Wait for a worker that was told to stop, until *deadline* (monotonic); then kill it."""
+        """Waits until *deadline* (monotonic) for a stopping worker to exit, then kills it."""
         try:
             self._process.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
@@ -542,6 +550,6 @@ class _WorkerProcess:
 
 
 def _remove_orphan(ring: str) -> None:
-    """Remove a ring whose writer is dead; one that lives, or none, is left as it is."""
+    """Removes the ring if it exists and its writer is dead."""
     with contextlib.suppress(RingError):
         unlink(ring)

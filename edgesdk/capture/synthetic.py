@@ -1,7 +1,7 @@
-"""Generates a scene with ground truth: rectangles that bounce about on a still background.
+"""Generates a scene with ground truth: rectangles bouncing over a static background.
 
-Deterministic by seed: frame *k* is the same on every machine and in every run, and
-``scene(seed).boxes(k)`` says where the rectangles are without drawing them.
+The scene is determined by its seed: frame *k* is identical on every machine and in every run.
+``scene(seed).boxes(k)`` returns the positions of the rectangles without drawing them.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ BITS = 16
 
 
 class SyntheticScene:
-    """Computes where things are in each frame. Immutable, thread-safe.
+    """Computes the object positions in each frame. Immutable and thread-safe.
 
-    ``index`` counts frames from 0. A ring's sequence numbers begin with 1, so in a ring that
-    nobody used before, ``index = sequence - 1``; :func:`read_index` tells it from the pixels.
+    ``index`` counts frames from 0. Ring sequence numbers start at 1, so in a new ring ``index =
+    sequence - 1``. :func:`read_index` recovers the index from the pixels.
     """
 
     def __init__(self, seed: int, width: int, height: int) -> None:
@@ -38,7 +38,7 @@ class SyntheticScene:
         self._size = np.maximum(4, (size * (width, height)).astype(np.int64))
         self._range = np.array((width, height)) - self._size
         self._start = random.uniform(0.0, 2.0, (OBJECTS, 2)) * self._range
-        # Pixels a frame: an object crosses the picture in 40 to 200 frames.
+        # Pixels per frame: an object crosses the scene in 40 to 200 frames.
         self._speed = random.uniform(0.005, 0.025, (OBJECTS, 2)) * (width, height)
         self.colours: NDArray[np.uint8] = random.integers(90, 256, (OBJECTS, 3), dtype=np.uint8)
         """BGR of each rectangle."""
@@ -49,7 +49,7 @@ class SyntheticScene:
     def boxes(self, index: int) -> NDArray[np.float64]:
         """Rectangles of frame *index*: [n, 4], ``x1, y1, x2, y2`` in pixels, x2 and y2 exclusive.
 
-        Later ones lie over earlier ones.
+        Later rectangles are drawn over earlier ones.
         """
         way = (self._start + self._speed * index) % (2 * self._range)
         corner = np.floor(np.where(way > self._range, 2 * self._range - way, way))

@@ -1,9 +1,10 @@
-"""Runs the process that reads one source; the capture supervisor has it started.
+"""The capture worker: a process, started by the supervisor, that reads one source.
 
-The source, which may hold a password, comes through standard input.
+The source URI may contain a password, so it is passed on standard input.
 
-To the worker: one line of JSON (:class:`WorkerConfig`), then ``ack N`` and ``stop`` lines; the end
-of the stream means that the agent is gone. From it: :class:`CameraStatus` as lines of JSON.
+The worker receives one line of JSON (:class:`WorkerConfig`), followed by ``ack N`` and ``stop``
+lines. End of input means that the agent has exited. The worker sends :class:`CameraStatus` as JSON
+lines.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ STABLE_SECONDS = 5.0
 WORKED_WAIT_MAX = 1.0
 # Many cameras lock an address out that gave a wrong password some times.
 WRONG_LOGIN_FIRST, WRONG_LOGIN_MAX = 10.0, 300.0
-# What a decoder may need besides the pictures themselves, and bytes a pixel for those that
-# H.264 and H.265 may keep (16, of 1.5 bytes, twice over).
+# A decoder's memory excluding frames, and the bytes per pixel for the reference frames of H.264 and
+# H.265 (16 frames of 1.5 bytes per pixel, doubled).
 MEMORY_BASE = 1 << 29
 MEMORY_PER_PIXEL = 48
 # Frames over which the rate is measured, and the time that they may span.
@@ -64,14 +65,14 @@ FIRST_READER_SECONDS = 1.0
 
 
 class Publisher:
-    """Writes pictures into the ring of one camera; one writer of it per incarnation.
+    """Writes frames to a camera's ring, with one ring writer per incarnation.
 
-    A connection that breaks off and is there again within the time that a silent one is waited for
-    continues the stream: trackers and counts behind the ring go on with the same things.
+    If a connection is restored within the source's timeout, the stream continues, so downstream
+    trackers and counters keep their state.
 
-    In lossless mode (``pace=fast``) no frame is lost: frames wait for the reader in at most a
-    quarter of the slots, one is being filled, and it may hold the others. Of a segment that the
-    reader has yet to open only the first frame waits.
+    In lossless mode (``pace=fast``), unread frames occupy at most a quarter of the slots, one slot
+    is being filled, and the reader may hold the rest. Only one frame is written to a segment that
+    the reader has not opened yet.
     """
 
     def __init__(self, config: WorkerConfig, control: WorkerControl) -> None:
@@ -104,12 +105,12 @@ class Publisher:
         return open_reader(self._source, sleep, self.recorder, copy=self._config.copy)
 
     def interrupt(self) -> None:
-        """Note that the connection ended; the next picture is from another one."""
+        """Records that the connection ended, so the next frame comes from a new one."""
         self._interrupted = True
         self._pace = Pace(real=self._source.pace == "real")
 
     def _continue(self, picture: DecodedPicture) -> None:
-        """Begin a new incarnation with *picture* if the interruption was long, or changed much."""
+        """Starts a new incarnation with *picture* after a long interruption or a major change."""
         self._interrupted = False
         if self._writer is None:
             return
@@ -121,15 +122,16 @@ class Publisher:
             self._writer = None
 
     def resume(self) -> int:
-        """Continues after a previous worker; returns how many pictures it wrote. Not all of them
-        may be taken yet."""
+        """Continues after a previous worker, and returns the number of frames that it wrote.
+
+        The reader may not have taken all of them yet.
+        """
         with contextlib.suppress(RingError), RingReader(self._config.ring) as reader:
             self._sequence = reader.sequence
         return max(0, self._sequence - self._config.base)
 
     def publish(self, picture: DecodedPicture) -> None:
-        """Gives *picture* its capture time, waits for that time or for the reader, and commits
-        it."""
+        """Timestamps *picture*, waits for that time or for the reader, and commits it."""
         control = self._control
         control.check()
         control.progress()
@@ -178,8 +180,10 @@ class Publisher:
             self._wait_for_reader()
 
     def _note_copy(self, picture: DecodedPicture) -> None:
-        """Notes a picture that is kept and that nobody looks at now. Its number is its time in
-        microseconds, which is the order in which it is shown."""
+        """Indexes a frame that is recorded but not decoded.
+
+        Its number is its time in microseconds, which preserves the display order.
+        """
         recorder, where = self.recorder, picture.recorded
         if recorder is None or where is None:
             return
@@ -198,9 +202,9 @@ class Publisher:
         self._tell(1, picture)
 
     def _wait_for_reader(self) -> None:
-        """Give whoever is about to read a file or scene the time to see its first frame.
+        """Gives the reader of a file or scene time to take the first frame.
 
-        Without a reader a ring keeps but its two newest frames.
+        Without a reader, a ring keeps only its two newest frames.
         """
         self._attended = True
         began = time.monotonic_ns()
@@ -218,8 +222,10 @@ class Publisher:
         return capture_ns
 
     def _tell_origin(self) -> None:
-        """Tells where a file's first frame lies in time, before the frames themselves: a worker
-        that resumes in the middle of a file cannot know it."""
+        """Reports a file's time origin before its frames.
+
+        A worker that resumes in the middle of the file could not determine it.
+        """
         origin_ns = 0 if self._source.live else self._pace.origin_ns
         if not self._config.resume and origin_ns != self._control.status.origin_ns:
             self._control.set(origin_ns=origin_ns)
@@ -329,14 +335,14 @@ def _read_config() -> tuple[WorkerConfig, bytes]:
     while b"\n" not in data:
         chunk = os.read(0, 65536)
         if not chunk or len(data) > CONFIG_BYTES_MAX:
-            raise SystemExit("a capture worker is started by its supervisor, not by hand")
+            raise SystemExit("a capture worker must be started by the capture supervisor")
         data += chunk
     line, _, rest = data.partition(b"\n")
     return msgspec.json.decode(line, type=WorkerConfig), rest
 
 
 def _die_with(parent: int, control: WorkerControl) -> None:
-    # The end of standard input says the same, but not while a child of the agent holds it open.
+    # Closing standard input also stops the worker, unless a child of the agent holds it open.
     signal.signal(signal.SIGTERM, lambda *_: control.stop())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
@@ -346,7 +352,7 @@ def _die_with(parent: int, control: WorkerControl) -> None:
 
 def _bound_memory(source: Source) -> None:
     """Limits the process's memory, in case a decoder needs more than ``max_pixels`` allows."""
-    # A dump of a crashed decoder takes a second to write, and has the password in it.
+    # A core dump takes a second to write and would contain the password.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if source.kind is not Kind.GST:
         limit = MEMORY_BASE + MEMORY_PER_PIXEL * source.max_pixels
@@ -362,12 +368,13 @@ def open_reader(
     *,
     copy: bool = False,
 ) -> Reader:
-    """Connect to *source*, or open it. *sleep* waits from snapshot to snapshot; *recorder* keeps
-    what comes, but for sources that are not coded (V4L2's raw ones, GStreamer, scenes). copy: that
-    is all, and video is not decoded.
+    """Opens a reader for *source*. *sleep* waits between snapshots.
+
+    *recorder* records the stream, except for unencoded sources (raw V4L2, GStreamer, synthetic).
+    With *copy*, video is only recorded and not decoded.
 
     Raises:
-        CaptureError: it cannot be opened; CameraRefusal and Silent say more.
+        CaptureError: the source cannot be opened. CameraRefusal and Silent are more specific.
     """
     if source.kind is Kind.SYNTHETIC:
         from edgesdk.capture.synthetic import SyntheticReader
@@ -415,8 +422,8 @@ def _reconnect_for_ever(source: Source, control: WorkerControl, publisher: Publi
             wait = wrong_login.next()
         control.set(
             state=CameraState.RECONNECTING,
-            reason=f"{_words(source, error)}{NEXT_TRY}{wait:.1f} s "
-            f"(failures in a row: {backoff.failures})",
+            reason=f"{_words(source, error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
+            f"{backoff.failures})",
             fps=0.0,
         )
         control.sleep(wait)
@@ -449,7 +456,7 @@ def _connect_once(source: Source, control: WorkerControl, publisher: Publisher) 
 
 
 def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> None:
-    """Play a file or scene to its end, once or for ever."""
+    """Plays a file or scene to its end, once or in a loop."""
     source = config.source
     skip = publisher.resume() if config.resume else 0
     offset = played = 0
@@ -462,7 +469,7 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
             control.describe(reader, damaged)
             media, last = MediaTime(), None
             for picture in reader:
-                if source.kind is not Kind.RECORDING:  # which knows when its pictures were taken
+                if source.kind is not Kind.RECORDING:  # a recording has its own capture times
                     last = media.place(picture.media_ns, _frame_ns(picture))
                     picture.media_ns = last + offset
                 played += 1
@@ -484,7 +491,7 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
         return
     notes = [reader.note] if reader.note else []
     if media.jumps:
-        notes.append(f"its time stamps jumped {media.jumps} times; the jumps were left out")
+        notes.append(f"the timestamps jumped {media.jumps} times; the jumps were ignored")
     control.finish(state=CameraState.ENDED, reason="; ".join(notes) or "end of file")
 
 

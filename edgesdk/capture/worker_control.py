@@ -1,4 +1,4 @@
-"""Takes a worker's orders, and sends its status."""
+"""A capture worker's control channel: receives commands and sends status reports."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = ["WorkerControl", "WorkerStopped"]
 
 SECOND = 1_000_000_000
 HEARTBEAT = 0.5
-# A worker that was told to stop, and sits in a library call, is given this long.
+# The grace period for a stopping worker that is inside a library call.
 STOP_GRACE = 0.3
-# Beyond twice its timeout a source was given up; whoever sits in a call this much longer hangs.
+# A call that lasts this much longer than twice the source's timeout is considered hung.
 HANG_GRACE = 10.0
 HUNG = 70
 REASON_MAX = 1000
@@ -32,10 +32,10 @@ class WorkerStopped(BaseException):
 
 
 class WorkerControl(threading.Thread):
-    """Reads orders, sends status, and notices when the source falls silent.
+    """Reads commands, sends status reports and detects a stalled source.
 
-    A thread of its own, since the main one sits in FFmpeg for seconds at a time. All methods may
-    be called from any thread; those that wait raise :class:`WorkerStopped`.
+    It has its own thread, because the main thread blocks in FFmpeg for seconds at a time. All
+    methods are thread-safe, and those that wait raise :class:`WorkerStopped`.
     """
 
     def __init__(self, orders: int, report: int, config: WorkerConfig, pending: bytes) -> None:
@@ -64,7 +64,7 @@ class WorkerControl(threading.Thread):
                 self._send()
 
     def describe(self, reader: Reader, damaged: int = 0) -> None:
-        """Tells what *reader* reads, and how many pictures were damaged, *damaged* before it."""
+        """Reports *reader*'s properties and damaged frames, plus *damaged* from earlier readers."""
         found = reader.codec, damaged + reader.damaged
         if found != (self._status.codec, self._status.damaged):
             self.set(codec=found[0], damaged=found[1])
@@ -89,8 +89,7 @@ class WorkerControl(threading.Thread):
         self._wait(lambda: False, seconds)
 
     def wait_acknowledged(self, sequence: int, timeout: float | None = None) -> None:
-        """Waits until the agent's reader has taken frame *sequence*; without *timeout*, for
-        ever."""
+        """Waits until the agent has taken frame *sequence*, indefinitely without a *timeout*."""
         self._wait(lambda: self._acknowledged >= sequence, timeout)
 
     def _wait(self, done: Callable[[], bool], timeout: float | None) -> None:
@@ -173,7 +172,7 @@ class WorkerControl(threading.Thread):
             return
         source = self._source
         if silent > source.timeout * 2 + HANG_GRACE:
-            self.set(reason=f"hung for {silent:.0f} s in a library; the worker is replaced")
+            self.set(reason=f"hung for {silent:.0f} s in a library call; restarting the worker")
             os._exit(HUNG)
         if silent > source.timeout:
             self.stalled()
@@ -186,7 +185,8 @@ class WorkerControl(threading.Thread):
             # Whole or not at all, as long as it is below the 4096 bytes of PIPE_BUF.
             os.write(self._report, line)
         except BlockingIOError:
-            # The agent sleeps (a debugger, SIGSTOP): capture goes on, the next heartbeat says more.
+            # The agent is paused (a debugger, SIGSTOP). Keep capturing; the next heartbeat catches
+            # up.
             pass
         except OSError:
             self._stopped = True

@@ -1,4 +1,4 @@
-"""Waits for many rings at once; the C side is ``native/include/edgesdk/bell.h``."""
+"""Waits on many rings at once. The C interface is ``native/include/edgesdk/bell.h``."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 
 class Bell:
-    """Waits for many rings at once: give it to each :class:`RingReader`, then call :meth:`wait`.
+    """Waits on many rings at once. Pass it to each :class:`RingReader`, then call :meth:`wait`.
 
-    At most 4096 readers. One thread waits; any thread may :meth:`ring`.
+    Supports up to 4096 readers. Only one thread may wait; any thread may call :meth:`ring`.
     """
 
     def __init__(self, name: str) -> None:
@@ -28,9 +28,9 @@ class Bell:
         self._rung: list[RingReader] = []
 
     def wait(self, timeout: float) -> bool:
-        """Waits at most *timeout* seconds for any ring: True if one rang that is still open.
+        """Waits up to *timeout* seconds. Returns True if a ring that is still open was signalled.
 
-        False also when :meth:`ring` ended the wait. Which rings rang: :meth:`rung`.
+        Returns False if :meth:`ring` ended the wait. :meth:`rung` lists the signalled readers.
         """
         n = check(
             lib.edge_bell_wait(self.pointer(), timeout_ns(timeout), self._tags, len(self._tags)),
@@ -41,15 +41,15 @@ class Bell:
         return bool(self._rung)
 
     def rung(self) -> list[RingReader]:
-        """Returns the readers whose rings rang in the last :meth:`wait`, each once."""
+        """Returns the distinct readers that were signalled in the last :meth:`wait`."""
         return self._rung
 
     def ring(self) -> None:
-        """Wakes the waiter, from any thread."""
+        """Wakes the waiting thread. Thread-safe."""
         check(lib.edge_bell_ring(self.pointer(), lib.EDGE_BELL_TAGS), f"bell {self.name!r}")
 
     def close(self) -> None:
-        """Removes the bell. Readers that have it stay usable, nothing rings for them."""
+        """Removes the bell. Its readers remain usable but are no longer signalled."""
         if self._bell is not None:
             ffi.release(self._bell)
             self._bell = None
@@ -67,12 +67,12 @@ class Bell:
         return self._bell
 
     def admit(self, reader: RingReader) -> int:
-        """Returns a tag for *reader*, which calls :meth:`dismiss` when it closes."""
+        """Allocates a tag for *reader*, which must call :meth:`dismiss` when it closes."""
         for tag in range(lib.EDGE_BELL_TAGS):
             if tag not in self._readers:
                 self._readers[tag] = reader
                 return tag
-        raise RingBusy(f"bell {self.name!r} has {lib.EDGE_BELL_TAGS} rings already")
+        raise RingBusy(f"bell {self.name!r} already has the maximum of {lib.EDGE_BELL_TAGS} rings")
 
     def dismiss(self, tag: int) -> None:
         """Removes the reader with *tag*."""

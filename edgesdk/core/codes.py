@@ -1,4 +1,4 @@
-"""Converts the C library's return codes to Python's errors, and times to its units."""
+"""Converts the C library's return codes to exceptions, and timeouts to its units."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from edgesdk.errors import RingBusy, RingError, RingInvalid, RingStale
 
 
 class RingMissing(RingError, FileNotFoundError):
-    """Reports that no ring of this name exists (yet)."""
+    """No ring with this name exists (yet)."""
 
 
 class RingFull(RingBusy):
@@ -33,15 +33,14 @@ _EBUSY, _EAGAIN, _ENOENT, _ENOSPC, _ESTALE, _EBADMSG = -16, -11, -2, -28, -116, 
 
 
 def check(code: int, what: str) -> int:
-    """Returns *code* if it is no error; else raises the class for it, with *what* and the C
-    text."""
+    """Returns *code*, or raises the matching exception with *what* and the C error message."""
     if code >= 0:
         return code
     text = f"{what}: {ffi.string(lib.edge_strerror(code)).decode()}"
     if code == _ENOENT:
         raise RingMissing(text, code)
     if code == _ENOSPC:
-        text += "; /dev/shm has no room for the ring: use fewer slots, or make it larger"
+        text += "; not enough space in /dev/shm for the ring: use fewer slots, or increase its size"
         raise RingError(text + " (docker run --shm-size)", code)
     if code == _ESTALE:
         raise RingStale(text, code)
@@ -55,8 +54,7 @@ def check(code: int, what: str) -> int:
 
 
 def timeout_ns(seconds: float) -> int:
-    """Converts a timeout to nanoseconds for the C library; infinity, and what is as long, waits for
-    ever."""
+    """Converts a timeout to nanoseconds. Infinite and very large values mean no timeout."""
     if math.isnan(seconds):
         raise ValueError("timeout is not a number")
     return int(_FOREVER if seconds > 1e9 else max(0.0, seconds) * 1e9)

@@ -1,4 +1,4 @@
-"""Gives access to frames in a ring's shared memory, and to their properties."""
+"""Frames in a ring's shared memory, and their properties."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Pixels: TypeAlias = NDArray[np.uint8]
 
 
 class PixelFormat(IntEnum):
-    """Names the format of a frame's bytes; planes follow one another."""
+    """The pixel format of a frame. Planes are contiguous."""
 
     BGR = lib.EDGE_FORMAT_BGR
     RGB = lib.EDGE_FORMAT_RGB
@@ -27,7 +27,7 @@ class PixelFormat(IntEnum):
 
 
 class ColourSpace(IntEnum):
-    """Names the matrix that made the YUV of a frame."""
+    """The YUV colour matrix of a frame."""
 
     UNKNOWN = lib.EDGE_COLOUR_UNKNOWN
     BT601 = lib.EDGE_COLOUR_BT601
@@ -37,7 +37,7 @@ class ColourSpace(IntEnum):
 
 
 class ColourRange(IntEnum):
-    """Says whether luma is 16 to 235 (limited) or 0 to 255 (full)."""
+    """The luma range: 16 to 235 (limited) or 0 to 255 (full)."""
 
     UNKNOWN = lib.EDGE_RANGE_UNKNOWN
     LIMITED = lib.EDGE_RANGE_LIMITED
@@ -46,7 +46,7 @@ class ColourRange(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class FrameProperties:
-    """Describes a frame: sizes in pixels, *stride* in bytes a row of the first plane."""
+    """A frame's metadata. Sizes are in pixels; *stride* is bytes per row of the first plane."""
 
     width: int
     height: int
@@ -57,27 +57,27 @@ class FrameProperties:
     colour_space: ColourSpace = ColourSpace.UNKNOWN
     colour_range: ColourRange = ColourRange.UNKNOWN
     frame_rate: float = 0.0
-    """Frames a second; 0 is unknown."""
+    """Frames per second, or 0 if unknown."""
     qp: int = -1
-    """The codec's mean quantisation parameter; -1 is unknown."""
+    """The codec's mean quantisation parameter, or -1 if unknown."""
 
 
 class Frame:
-    """Holds a frame's slot in the ring, until the frame and every array over it are deleted."""
+    """A frame in a ring. It holds its slot until it and all arrays that refer to it are freed."""
 
     __slots__ = ("_data", "_held", "_properties", "epoch", "sequence")
 
     def __init__(self, held: Any, data: Pixels) -> None:
         self.sequence: int = held.sequence
         self.epoch: int = held.epoch
-        """Which writer of the ring it is from: counts restarts of the source's process."""
+        """The epoch of the frame's writer, which increases each time the writer restarts."""
         self._held = held
         self._properties: FrameProperties | None = None
         self._data: Pixels | None = data
 
     @property
     def properties(self) -> FrameProperties:
-        """Returns the properties that the writer gave the frame; may be read after its release."""
+        """The properties set by the writer. They remain readable after the frame is released."""
         found = self._properties
         if found is None:
             held = self._held
@@ -97,17 +97,16 @@ class Frame:
 
     @property
     def data(self) -> Pixels:
-        """Returns the bytes, uint8 [n], read-only, in shared memory; the array keeps the slot
-        held."""
+        """The frame's bytes in shared memory: read-only uint8 [n]. The array holds the slot."""
         if self._data is None:
-            raise ValueError(f"frame {self.sequence} is released")
+            raise ValueError(f"frame {self.sequence} was already released")
         return self._data
 
     def pixels(self) -> Pixels:
-        """Returns a read-only view in the format's shape.
+        """Returns a read-only view of the pixels, with the frame's strides.
 
-        BGR and RGB [h, w, 3]; GRAY [h, w]; NV12 and I420 [h * 3 / 2, w]; JPEG [n]. Strides as the
-        frame has them. RingInvalid if the properties and the bytes disagree.
+        The shape is [h, w, 3] for BGR and RGB, [h, w] for GRAY, [h * 3 / 2, w] for NV12 and I420,
+        and [n] for JPEG. Raises RingInvalid if the properties do not match the data size.
         """
         data, p = self.data, self.properties
         if p.format == PixelFormat.JPEG:
@@ -115,27 +114,27 @@ class Frame:
         channels = 3 if p.format in (PixelFormat.BGR, PixelFormat.RGB) else 1
         planar = p.format in (PixelFormat.NV12, PixelFormat.I420)
         rows = p.height * 3 // 2 if planar else p.height
-        # The last row need not have the padding that its stride has.
+        # The last row need not be padded to the full stride.
         if (
             p.width * channels > p.stride
             or rows == 0
             or (rows - 1) * p.stride + p.width * channels > data.nbytes
         ):
             raise RingInvalid(
-                f"frame {self.sequence}: {data.nbytes} bytes are not {p.width}x{p.height} "
-                f"{p.format.name} with {p.stride} bytes a row"
+                f"frame {self.sequence}: {data.nbytes} bytes do not match {p.width}x{p.height} "
+                f"{p.format.name} with {p.stride} bytes per row"
             )
         shape = (rows, p.width, 3) if channels == 3 else (rows, p.width)
         strides = (p.stride, 3, 1) if channels == 3 else (p.stride, 1)
         return np.lib.stride_tricks.as_strided(data, shape, strides, writeable=False)
 
     def release(self) -> None:
-        """Drops this object's hold now. The slot is free once no array over it is left either."""
+        """Releases this object's hold. The slot is freed once no array refers to it either."""
         self._data = None
 
 
 class ReaderHandle:
-    """Owns the C reader; closed when the RingReader is closed and the last frame is released."""
+    """Owns the C reader until the RingReader is closed and its last frame is released."""
 
     __slots__ = ("pointer",)
 
@@ -147,8 +146,7 @@ class ReaderHandle:
 
 
 def hold(handle: ReaderHandle, found: Any) -> Frame:
-    """Wraps the frame that edge_ring_take() put into *found*; released with the last array over
-    it."""
+    """Wraps the frame that edge_ring_take() stored in *found*; its last array releases it."""
     held = ffi.new("edge_frame *", found)
 
     def release(_: object) -> None:

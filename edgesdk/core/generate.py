@@ -1,10 +1,10 @@
 """Writes the C source of the cffi module from the public headers.
 
-Run by CMake: ``generate.py OUTPUT HEADER...``. The declarations given to cffi are cut from each
-header between the lines ``/* cffi: begin */`` and ``/* cffi: end */``, so that no second copy of
-the interface exists. Inside these lines a header may use only what cffi's parser knows: no
-preprocessor lines but ``#define NAME <integer>``, no attributes; ``EDGE_API`` is removed. The
-error numbers of the ``EDGE_ERRORS`` X-macro, which cffi cannot expand, are given to it one by one.
+Run by CMake as ``generate.py OUTPUT HEADER...``. The cffi declarations are extracted from each
+header between ``/* cffi: begin */`` and ``/* cffi: end */``, so the interface is defined only once.
+Between these markers a header may use only syntax that cffi can parse: no attributes, and no
+preprocessor directives except ``#define NAME <integer>``. ``EDGE_API`` is removed. cffi cannot
+expand the ``EDGE_ERRORS`` X-macro, so its error numbers are declared individually.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Sends the agent's results to a camera's firmware, through the ring ``NAME.results``.
 
-The C side is ``native/include/edgesdk/results.h``. Records are of fixed size and copied; the agent
-writes, the firmware's app (or :class:`ResultReader`) reads.
+The C interface is ``native/include/edgesdk/results.h``. Records have a fixed size and are copied.
+The agent writes them, and the firmware application (or :class:`ResultReader`) reads them.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _STATE_NAMES = {number: name for name, number in _STATES.items()}
 
 @dataclass(frozen=True, eq=False)
 class Result:
-    """Describes the result of one frame for one application.
+    """The result of one application for one frame.
 
-    *count* is how many things were seen; *detections* has the first 64 of them.
+    *count* is the number of detected objects, and *detections* holds the first 64.
     """
 
     sequence: int
@@ -66,10 +66,10 @@ class ResultWriter:
         application: str = "",
         camera: str = "",
     ) -> None:
-        """Publishes one record; never waits. *sequence*, *epoch* and time are the frame's.
+        """Publishes one record without blocking. *sequence*, *epoch* and the time are the frame's.
 
-        Of more than 64 detections the first 64 go with it, and all are counted. *measure* are two
-        numbers of the application's own, such as people now and in total.
+        All detections are counted, but only the first 64 are included. *measure* holds two
+        application-defined numbers, such as the current and total people count.
         """
         if self._writer is None:
             raise ValueError(f"results of {self.name!r} are closed")
@@ -94,7 +94,7 @@ class ResultWriter:
         check(lib.edge_results_publish(self._writer, record), f"results of {self.name!r}")
 
     def close(self, unlink: bool = True) -> None:
-        """Closes the ring of results, and removes its name if *unlink*; idempotent."""
+        """Closes the writer, and removes the ring if *unlink* is true. Idempotent."""
         if self._writer is not None:
             lib.edge_results_writer_close(self._writer, unlink)
             self._writer = None
@@ -107,7 +107,7 @@ class ResultWriter:
 
 
 class ResultReader:
-    """Reads ``NAME.results``. RingMissing: no process writes it yet. One thread at a time."""
+    """Reads ``NAME.results``, from one thread at a time. Raises RingMissing if it is absent."""
 
     def __init__(self, name: str, *, any_user: bool = False) -> None:
         self.name = name
@@ -118,8 +118,10 @@ class ResultReader:
         self._records = ffi.new("edge_result[]", 16)
 
     def take(self) -> list[Result]:
-        """Returns the unseen records, oldest first, 16 at most; never waits. RingStale: open it
-        again."""
+        """Returns up to 16 unseen records, oldest first, without blocking.
+
+        Raises RingStale if the ring must be reopened.
+        """
         got = lib.edge_results_take(self._open(), self._records, len(self._records))
         if got == -lib.EDGE_E_ENDED:
             return []
@@ -127,17 +129,17 @@ class ResultReader:
         return [_result(self._records[i]) for i in range(n)]
 
     def wait(self, timeout: float) -> bool:
-        """Waits at most *timeout* seconds for a record. RingStale as :meth:`take`."""
+        """Waits up to *timeout* seconds for a record. Raises RingStale like :meth:`take`."""
         code = lib.edge_results_wait(self._open(), timeout_ns(timeout))
         return code != -lib.EDGE_E_ENDED and bool(check(code, f"results of {self.name!r}"))
 
     @property
     def lost(self) -> int:
-        """Counts the records that were overwritten before this reader took them."""
+        """The number of records that were overwritten before this reader took them."""
         return int(lib.edge_results_lost(self._open()))
 
     def close(self) -> None:
-        """Closes the reader. Idempotent; records that were taken stay."""
+        """Closes the reader. Idempotent. Records already taken remain valid."""
         if self._reader is not None:
             lib.edge_results_reader_close(self._reader)
             self._reader = None
@@ -155,7 +157,7 @@ class ResultReader:
 
 
 def _text(text: str) -> bytes:
-    """Encodes at most 31 bytes of UTF-8, cut between characters."""
+    """Encodes up to 31 bytes of UTF-8, truncated at a character boundary."""
     return text.encode()[: lib.EDGE_RESULT_TEXT - 1].decode(errors="ignore").encode()
 
 

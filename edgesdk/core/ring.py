@@ -1,8 +1,7 @@
-"""Passes frames through shared memory: one writer, up to 32 readers, in any processes of this
-machine.
+"""A shared-memory frame ring with one writer and up to 32 readers, in any local processes.
 
-The C library does the work (``native/include/edgesdk/ring.h`` is the contract); here frames become
-numpy arrays that lie in the ring's segment, without a copy in either direction::
+This module wraps the C library (see ``native/include/edgesdk/ring.h``). Frames are numpy arrays
+that point into the ring's segment, so neither writing nor reading copies them::
 
     with RingWriter("door", slot_bytes=1920 * 1080 * 3) as writer:
         writer.begin(1920 * 1080 * 3)[:] = pixels
@@ -13,9 +12,9 @@ numpy arrays that lie in the ring's segment, without a copy in either direction:
             for frame in reader.take():
                 look_at(frame.pixels())
 
-A frame is held until the last array over it is gone, or :meth:`Frame.release`. Writers and readers
-are for one thread at a time; frames may be released by any thread. None of them survives
-``fork()``: spawn processes.
+A frame is held until the last array that refers to it is freed, or until :meth:`Frame.release`. Use
+each writer or reader from one thread at a time; any thread may release frames. Handles do not
+survive ``fork()``, so spawn processes instead.
 """
 
 from __future__ import annotations
@@ -57,17 +56,21 @@ __all__ = [
 
 
 def unlink(name: str) -> None:
-    """Removes a ring whose writer is dead. RingBusy: it lives; RingMissing: there is none."""
+    """Removes a ring whose writer has exited.
+
+    Raises RingBusy if the writer is alive, and RingMissing if the ring does not exist.
+    """
     check(lib.edge_ring_unlink(name.encode()), f"ring {name!r}")
 
 
 class RingWriter:
-    """Writes the ring *name*; RingBusy if another process does.
+    """Writes frames to the ring *name*. Raises RingBusy if it already has a writer.
 
-    *slot_bytes* is the size of the largest frame expected; a larger one moves the ring to a new
-    segment by itself, and readers get :class:`RingStale`. *slots* lie in /dev/shm, prefaulted.
-    *max_holds* bounds the frames one reader holds (default: all that leave the writer its own).
-    A segment that a dead writer left is continued: numbers go on, :attr:`epoch` rises.
+    *slot_bytes* is the size of the largest expected frame. A larger frame moves the ring to a new
+    segment, and readers get :class:`RingStale`. The *slots* are allocated and prefaulted in
+    /dev/shm. *max_holds* limits the frames that one reader can hold (default: all slots that the
+    writer does not need). A segment left by a dead writer is reused: sequence numbers continue and
+    :attr:`epoch` increases.
     """
 
     def __init__(
@@ -75,7 +78,7 @@ class RingWriter:
     ) -> None:
         self.name = name
         self.epoch = 0
-        """Which writer of this ring this is, from 1; known after the first commit."""
+        """The number of this writer among the ring's writers, from 1. Set by the first commit."""
         self._begun = False
         self._writer: Any = None
         self._frame = ffi.new("edge_frame *")
@@ -89,10 +92,10 @@ class RingWriter:
         self.epoch = int(lib.edge_ring_epoch(self._writer))
 
     def begin(self, nbytes: int) -> Pixels:
-        """Returns a writable array of *nbytes* in the segment, valid until :meth:`commit` or
-        :meth:`abort`.
+        """Returns a writable array of *nbytes*, valid until :meth:`commit` or :meth:`abort`.
 
-        A frame that was begun before is given up. RingFull: try again.
+        The array points into the segment. An uncommitted earlier frame is discarded. Raises
+        RingFull if no slot is free at the moment; try again.
         """
         if self._begun:
             self.abort()
@@ -101,7 +104,7 @@ class RingWriter:
         return np.frombuffer(ffi.buffer(self._frame.data, nbytes), np.uint8)
 
     def commit(self, properties: FrameProperties, nbytes: int | None = None) -> int:
-        """Publishes the begun frame, the first *nbytes* of it if given. Returns its sequence."""
+        """Publishes the begun frame, or its first *nbytes*, and returns its sequence number."""
         if not self._begun:
             raise ValueError(f"ring {self.name!r}: commit without begin")
         frame = self._frame
@@ -122,37 +125,39 @@ class RingWriter:
         return int(frame.sequence)
 
     def abort(self) -> None:
-        """Gives the begun frame up; no sequence number is used."""
+        """Discards the begun frame without using a sequence number."""
         if self._begun:
             self._begun = False
             self._check(lib.edge_ring_abort(self._open(), self._frame))
 
     def publish(self, array: NDArray[np.uint8], properties: FrameProperties) -> int:
-        """Copies *array* into the ring as a frame. Returns its sequence."""
+        """Copies *array* into the ring as one frame and returns its sequence number."""
         self.begin(array.nbytes).reshape(array.shape)[...] = array
         return self.commit(properties)
 
     def wait_taken(self, timeout: float) -> bool:
-        """Waits until every living reader took or passed the newest frame; False if time is up.
+        """Waits until every live reader has taken or skipped the newest frame.
 
-        For a source that can wait, such as a file, and wants no frame lost.
+        Returns False on timeout. Use it for lossless sources that can wait, such as files.
         """
         code = lib.edge_ring_wait_taken(self._open(), timeout_ns(timeout))
         return bool(self._check(code))
 
     def end(self) -> None:
-        """Says that no frame will follow: readers that have seen all see ``ended``."""
+        """Marks the end of the stream. Readers report ``ended`` once they have seen every frame."""
         self._check(lib.edge_ring_end(self._open()))
 
     def close(self, unlink: bool = True) -> None:
-        """Closes the ring; *unlink* removes it, else the next writer continues it."""
+        """Closes the writer. With *unlink* the ring is removed; otherwise the next writer reuses
+        it.
+        """
         if self._writer is not None:
             lib.edge_ring_writer_close(self._writer, unlink)
             self._writer = None
             self._begun = False
 
     def __del__(self) -> None:
-        # A writer that was forgotten must not keep others from writing until the process ends.
+        # A leaked writer must not block other writers until the process exits.
         if getattr(self, "_writer", None) is not None:
             self.close(unlink=False)
 
@@ -177,10 +182,11 @@ class RingWriter:
 
 
 class RingReader:
-    """Reads the ring *name*. Raises RingMissing, RingBusy (it has 32 readers), RingInvalid.
+    """Reads frames from the ring *name*.
 
-    With a *bell*, every commit also rings it. The first :meth:`take` begins with the oldest frame
-    that is still there.
+    With a *bell*, every commit also rings that bell. The first :meth:`take` starts at the oldest
+    frame still in the ring. Raises RingMissing, RingInvalid, or RingBusy if the ring already has 32
+    readers.
     """
 
     def __init__(self, name: str, *, bell: Bell | None = None, any_user: bool = False) -> None:
@@ -200,11 +206,11 @@ class RingReader:
             raise
 
     def take(self, n: int = 8, *, latest: bool = False) -> list[Frame]:
-        """Returns up to *n* unseen frames in order, or only the newest. Never waits; [] if there
-        are none.
+        """Returns up to *n* unseen frames in order, or only the newest one. Never blocks.
 
-        A reader may hold so many frames and no more (``RingWriter.max_holds``): it then gets the
-        rest once it has released some. RingStale: all is seen and the ring moved: :meth:`reopen`.
+        Returns [] if there are none. A reader can hold at most ``RingWriter.max_holds`` frames and
+        gets the rest after releasing some. Raises RingStale if the ring has moved and no frames
+        remain; call :meth:`reopen`.
         """
         handle = self._open()
         mode = lib.EDGE_TAKE_LATEST if latest else lib.EDGE_TAKE_NEXT
@@ -216,22 +222,24 @@ class RingReader:
         return [hold(handle, self._frames[i]) for i in range(got)]
 
     def wait(self, timeout: float) -> bool:
-        """Waits at most *timeout* seconds for an unseen frame that may be taken.
+        """Waits up to *timeout* seconds for an unseen frame that can be taken.
 
-        False at once if the stream ended; False within 5 ms while this reader holds all it may.
-        RingStale as :meth:`take`.
+        Returns False immediately if the stream has ended, and within 5 ms if this reader holds its
+        maximum number of frames. Raises RingStale like :meth:`take`.
         """
         code = lib.edge_ring_wait(self._open().pointer, timeout_ns(timeout))
         if code == -lib.EDGE_E_HOLDS:
-            time.sleep(min(timeout, 0.005))  # do not let the caller spin until it releases one
+            # Keep the caller from spinning until it releases a frame.
+            time.sleep(min(timeout, 0.005))
             return False
         return code != -lib.EDGE_E_ENDED and bool(self._check(code))
 
     def reopen(self, timeout: float = 0.2) -> None:
-        """Opens the ring of this name anew, after RingStale or a restart of its writer.
+        """Reopens the ring after RingStale or a restart of its writer.
 
-        Frames held stay valid. If the new segment goes on with the numbers, so does this reader.
-        Waits *timeout* seconds for a name that is just being moved, then raises RingMissing.
+        Held frames stay valid. If the new segment continues the sequence numbers, the reader
+        resumes where it was. Waits up to *timeout* seconds for a ring that is being moved, then
+        raises RingMissing.
         """
         seen = self._read_info().seen
         lost = self.overruns
@@ -251,34 +259,33 @@ class RingReader:
 
     @property
     def ended(self) -> bool:
-        """Returns whether the writer has ended the ring, and this reader has seen all frames."""
+        """Whether the writer has ended the stream and this reader has seen every frame."""
         info = self._read_info()
         return bool(info.ended) and info.seen >= info.sequence
 
     @property
     def epoch(self) -> int:
-        """Returns how many writers this ring has had."""
+        """The number of writers that this ring has had."""
         return int(self._read_info().epoch)
 
     @property
     def writer_alive(self) -> bool:
-        """Returns whether a process has the ring open for writing now."""
+        """Whether a process currently has the ring open for writing."""
         return bool(self._read_info().writer)
 
     @property
     def stale(self) -> bool:
-        """Returns whether the ring moved to another segment, or was removed."""
+        """Whether the ring has moved to another segment or was removed."""
         return bool(self._read_info().stale)
 
     @property
     def sequence(self) -> int:
-        """Returns the sequence number of the newest frame in the ring; 0 before the first."""
+        """The sequence number of the newest frame in the ring, or 0 before the first frame."""
         return int(self._read_info().sequence)
 
     @property
     def overruns(self) -> int:
-        """Counts the frames overwritten before this reader took them, without those that ``latest``
-        skips."""
+        """The number of frames overwritten before they were taken, excluding ``latest`` skips."""
         return self._lost + int(self._read_info().overruns)
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
-"""Schedules this node's accelerators: wraps the C scheduler of ``edgesdk/sched.h``.
+"""The deadline scheduler for a node's accelerators; wraps the C API in ``edgesdk/sched.h``.
 
-A policy without clock or thread: every call takes ``now_ns``, and equal calls give equal answers.
-Not thread-safe: the caller holds one lock around all calls on a scheduler. Times are integers of
-nanoseconds of one clock that never runs backwards.
+The scheduler has no clock or thread: calls take ``now_ns``, and the results are deterministic. It
+is not thread-safe, so guard all calls on a scheduler with one lock. Times are integer nanoseconds
+of one monotonic clock.
 """
 
 from __future__ import annotations
@@ -27,35 +27,35 @@ _EAGAIN, _EBUSY, _EINVAL, _ENOENT, _ENOSPC, _EDQUOT = -11, -16, -22, -2, -28, -1
 
 
 class SchedulerFull(EdgeError):
-    """Reports that a pool of the scheduler is full; the message says which size to raise."""
+    """A scheduler pool is exhausted. The message names the size to increase."""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Describes what a device runs now; report its end with :meth:`Scheduler.done`."""
+    """A batch for a device to run now. Report its completion with :meth:`Scheduler.done`."""
 
     id: int
     model: int
     jobs: tuple[int, ...]
-    """The callers' numbers, most urgent first."""
+    """The caller's job ids, most urgent first."""
     items: int
-    """Items of all jobs together: the size to run."""
+    """The batch size: the total number of items in all jobs."""
     ends_ns: int
-    """When it will have ended, by the upper estimate of its cost."""
+    """The expected completion time, based on the upper cost estimate."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """Guarantees a slot: a job whose data are claimed by its release ends by its deadline."""
+    """A guarantee that a job claimed by its release time finishes by its deadline."""
 
     id: int
     ends_ns: int
 
 
 class Scheduler:
-    """Deadlines, batches and fair shares for the jobs of many streams.
+    """Schedules the jobs of many streams with deadlines, batching and fair sharing.
 
-    A job is a group of 1 to 32 items of one model. It ends exactly once: in a batch passed to
+    A job is a group of 1 to 32 items for one model. It ends exactly once: in a batch passed to
     :meth:`done`, or in :meth:`drops`.
     """
 
@@ -83,7 +83,7 @@ class Scheduler:
         out = ffi.new("edge_sched **")
         if lib.edge_sched_create(config, out) < 0:
             raise UsageError(
-                f"no scheduler with devices={devices}, max_streams={max_streams}, "
+                f"cannot create a scheduler with devices={devices}, max_streams={max_streams}, "
                 f"max_models={max_models}, max_apps={max_apps}, max_jobs={max_jobs}, "
                 f"max_reservations={max_reservations}: a size is out of range"
             )
@@ -94,10 +94,9 @@ class Scheduler:
         self._ends = ffi.new("edge_ns *")
 
     def add_app(self, weight: float = 1.0, *, archive: bool = False) -> int:
-        """Adds an application with its share under overload, relative to the others (0.001 to
-        1000).
+        """Adds an application with a relative weight under overload (0.001 to 1000).
 
-        An *archive* application takes what the live ones leave, and at least 1 %.
+        An *archive* application gets the capacity that live ones leave unused, and at least 1 %.
         """
         if not 0.001 <= weight <= 1000:
             raise UsageError(f"weight is {weight}; it must be between 0.001 and 1000")
@@ -107,11 +106,10 @@ class Scheduler:
         return int(app.id)
 
     def add_model(self, cost_ns: Sequence[int], *, devices: Iterable[int] = ()) -> int:
-        """Adds a model, with a first estimate of what a batch of 1, 2, ... ``len(cost_ns)`` items
-        takes.
+        """Adds a model with initial cost estimates for batches of 1 to ``len(cost_ns)`` items.
 
-        Costs must not fall with the size. They are learnt from :meth:`done`, for each device.
-        *devices* are those that the model can run on; all if empty.
+        Costs must not decrease with batch size. They are updated per device from :meth:`done`.
+        *devices* lists the devices that can run the model; empty means all.
         """
         model = ffi.new("edge_sched_model *")
         mask = sum(1 << device for device in set(devices))
@@ -119,18 +117,18 @@ class Scheduler:
         code = lib.edge_sched_add_model(self._sched, cost, len(cost), mask, model)
         if code == _EINVAL:
             raise UsageError(
-                f"a model of cost_ns={list(cost_ns)}, devices={sorted(set(devices))}: expected "
-                f"1 to {lib.EDGE_SCHED_BATCH_MAX} costs above 0 that do not fall, and devices "
-                "of this scheduler"
+                f"invalid model with cost_ns={list(cost_ns)}, devices={sorted(set(devices))}: "
+                f"expected 1 to {lib.EDGE_SCHED_BATCH_MAX} positive, non-decreasing costs, and "
+                "devices of this scheduler"
             )
         _check(code, "max_models")
         return int(model.id)
 
     def set_device(self, model: int, device: int, cost_ns: Sequence[int] | None) -> bool:
-        """Lets *model* run on one more *device*, at this first estimate for each size of batch.
+        """Enables *model* on *device*, with an initial cost estimate for each batch size.
 
-        None: it runs there no more; what waits goes to its other devices. Where it has no other,
-        nothing changes and False is returned.
+        A cost of None disables the model on that device and moves its queued jobs to its other
+        devices. If it has no other device, nothing changes and the result is False.
         """
         cost = ffi.NULL if cost_ns is None else ffi.new("edge_ns[]", list(cost_ns))
         code = lib.edge_sched_set_device(self._sched, (model,), device, cost)
@@ -139,10 +137,10 @@ class Scheduler:
     def add_stream(
         self, app: int, model: int, *, period_ns: int, deadline_ns: int, depth: int = 1
     ) -> int:
-        """Adds a stream of jobs whose queue holds *depth* of them; 1 = only the latest.
+        """Adds a stream whose queue holds *depth* jobs. A depth of 1 keeps only the latest job.
 
         Raises:
-            AdmissionRefused: no job could be sure of a deadline so short; it says what would do.
+            AdmissionRefused: the deadline is too short to guarantee. The message gives the minimum.
         """
         stream = ffi.new("edge_sched_stream *")
         spec = ffi.new(
@@ -152,33 +150,32 @@ class Scheduler:
         if code == _EDQUOT:
             needed = int(self._ends[0])
             raise AdmissionRefused(
-                f"a deadline of {deadline_ns / 1e6:g} ms cannot be kept on this node: the model "
-                f"and what may be in its way take {needed / 1e6:g} ms; allow at least that, or "
-                "use a smaller model",
+                f"a deadline of {deadline_ns / 1e6:g} ms cannot be met on this node: the model "
+                f"and the work that may run before it take {needed / 1e6:g} ms; allow at least "
+                "that, or use a smaller model",
                 needed_ns=needed,
             )
         _check(code, "max_streams")
         return int(stream.id)
 
     def remove_stream(self, stream: int) -> None:
-        """Removes a stream: its queued jobs are dropped (``shutdown``); running ones end as
-        usual."""
+        """Removes a stream. Its queued jobs are dropped (``shutdown``); running jobs complete."""
         _check(lib.edge_sched_remove_stream(self._sched, (stream,)))
 
     def remove_app(self, app: int) -> None:
-        """Forgets an application that has no streams; its number may be given to another.
+        """Removes an application that has no streams. Its id may be reused.
 
         Raises:
-            UsageError: it has streams, or jobs of removed ones that run.
+            UsageError: it still has streams, or jobs of removed streams are running.
         """
         _check(lib.edge_sched_remove_app(self._sched, (app,)))
 
     def remove_model(self, model: int) -> None:
-        """Forgets a model without streams and reservations; as :meth:`remove_app`."""
+        """Removes a model that has no streams or reservations; see :meth:`remove_app`."""
         _check(lib.edge_sched_remove_model(self._sched, (model,)))
 
     def set_weight(self, app: int, weight: float) -> None:
-        """Changes the share of *app* from now on, 0.001 to 1000."""
+        """Changes the weight of *app* (0.001 to 1000)."""
         if not 0.001 <= weight <= 1000:
             raise UsageError(f"weight is {weight}; it must be between 0.001 and 1000")
         _check(lib.edge_sched_set_weight(self._sched, (app,), round(weight * 1000)))
@@ -186,14 +183,14 @@ class Scheduler:
     def submit(
         self, stream: int, job: int, *, items: int = 1, deadline_ns: int, now_ns: int
     ) -> bool:
-        """Hands over *job*, a number of the caller's below 2**64, with its deadline as an instant.
+        """Submits *job*, a caller-chosen id below 2**64, with an absolute deadline.
 
-        Returns whether it is queued; if not, it is in :meth:`drops`, as may be an older job whose
-        place it took.
+        Returns whether the job was queued. If not, it appears in :meth:`drops`, as does any older
+        job that it displaced.
 
         Raises:
-            SchedulerFull: ``max_jobs`` are queued, running or waiting in :meth:`drops`; the job
-                was not taken.
+            SchedulerFull: ``max_jobs`` jobs are queued, running or uncollected in :meth:`drops`.
+                The job was not submitted.
         """
         spec = self._job
         spec.stream.id = stream
@@ -203,13 +200,14 @@ class Scheduler:
         return bool(_check(lib.edge_sched_submit(self._sched, spec, 1, now_ns), "max_jobs"))
 
     def next(self, device: int, now_ns: int) -> Batch | int | None:
-        """Returns the batch that *device* runs now.
+        """Returns the batch that *device* should run now.
 
-        An instant instead of a batch: nothing may start before a promised job; ask again then,
-        or after the next :meth:`submit`, :meth:`claim` or :meth:`done`. None: nothing to run.
+        Returns a time instead if nothing may start before a reserved job. Call again at that time,
+        or after the next :meth:`submit`, :meth:`claim` or :meth:`done`. Returns None if there is
+        nothing to run.
 
         Raises:
-            UsageError: the device's last batch is not done.
+            UsageError: the device's previous batch is not done.
         """
         batch = self._batch
         code = lib.edge_sched_next(self._sched, device, batch, now_ns)
@@ -217,18 +215,19 @@ class Scheduler:
             jobs = tuple(ffi.unpack(batch.jobs, code))
             return Batch(batch.id, batch.model.id, jobs, batch.items, batch.ends)
         if code == _EBUSY:
-            raise UsageError(f"device {device} still runs a batch: call done() first")
+            raise UsageError(f"device {device} is still running a batch: call done() first")
         _check(code)
         return int(batch.wait_until) or None
 
     def done(self, batch_id: int, now_ns: int, *, took_ns: int, ok: bool = True) -> None:
-        """Reports that the batch ended after *took_ns* of device time; a failed one does not change
-        the cost estimate."""
+        """Reports that a batch completed after *took_ns* of device time.
+
+        A failed batch does not update the cost estimate.
+        """
         _check(lib.edge_sched_done(self._sched, batch_id, took_ns, ok, now_ns))
 
     def drops(self) -> list[tuple[int, str]]:
-        """Returns the jobs that ended without running, each once, oldest first, with the contract's
-        reason."""
+        """Returns each dropped job once, oldest first, with the reason used in result records."""
         drops = self._drops
         found: list[tuple[int, str]] = []
         while True:
@@ -238,16 +237,15 @@ class Scheduler:
                 return found
 
     def shutdown(self) -> None:
-        """Drops what is queued and cancels all reservations; later submits are dropped at once."""
+        """Drops all queued jobs and cancels all reservations. Later submissions are dropped."""
         _check(lib.edge_sched_shutdown(self._sched))
 
     def reserve(
         self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
     ) -> Reservation | None:
-        """Reserves a slot for a job of another node; None if that would break a deadline already
-        given.
+        """Reserves time for another node's job, or returns None if that would break a deadline.
 
-        The promise holds if the data are claimed by *release_ns*, whatever else is submitted.
+        The reservation holds regardless of later submissions if it is claimed by *release_ns*.
         """
         reservation = ffi.new("edge_sched_reservation *")
         code = lib.edge_sched_reserve(
@@ -270,26 +268,28 @@ class Scheduler:
     def quote(
         self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
     ) -> int | None:
-        """Returns when such a job would end, if :meth:`reserve` took it; reserves nothing."""
+        """Returns the completion time that :meth:`reserve` would give, without reserving."""
         code = lib.edge_sched_quote(
             self._sched, (model,), items, release_ns, deadline_ns, now_ns, self._ends
         )
         return None if code == _EAGAIN or _check(code, "max_reservations") else int(self._ends[0])
 
     def claim(self, reservation: Reservation, job: int, *, now_ns: int) -> bool:
-        """Takes a reservation whose data came: from here *job* ends like a submitted one. False: it
-        came after the release and there is no place any more (it is in :meth:`drops`).
+        """Converts a reservation whose data has arrived into the submitted job *job*.
+
+        Returns False if the data arrived after the release time and the job no longer fits. The job
+        then appears in :meth:`drops`.
 
         Raises:
-            KeyError: the reservation was cancelled, claimed, or has expired; nothing was taken.
+            KeyError: the reservation was cancelled, claimed or has expired. Nothing was submitted.
         """
         code = lib.edge_sched_claim(self._sched, (reservation.id,), job, now_ns)
         if code == _ENOENT:
-            raise KeyError(f"reservation {reservation.id} is not open any more")
+            raise KeyError(f"reservation {reservation.id} is no longer open")
         return bool(_check(code, "max_jobs"))
 
     def cancel(self, reservation: Reservation) -> bool:
-        """Gives the place back; False if the reservation was not open any more."""
+        """Cancels a reservation. Returns False if it was no longer open."""
         code = lib.edge_sched_cancel(self._sched, (reservation.id,))
         if code == _ENOENT:
             return False
@@ -297,16 +297,15 @@ class Scheduler:
         return True
 
     def expire(self, now_ns: int) -> int:
-        """Forgets reservations whose data are overdue by 100 ms; returns how many."""
+        """Removes reservations whose data is more than 100 ms overdue, and returns their number."""
         return _check(lib.edge_sched_expire(self._sched, now_ns))
 
     def cost(self, model: int, batch: int, *, device: int = 0) -> int:
-        """Returns the mean cost of a batch in ns, as learnt so far."""
+        """Returns the current estimate of the mean cost of a batch, in nanoseconds."""
         return int(self._cost(model, batch, device))
 
     def cost_upper(self, model: int, batch: int, *, device: int = 0) -> int:
-        """Returns the estimate against which deadlines and reservations are tested: 1 batch in 64
-        takes more."""
+        """Returns the cost estimate used for deadline tests, which 1 batch in 64 exceeds."""
         self._cost(model, batch, device)
         return int(self._ends[0])
 
@@ -317,9 +316,10 @@ class Scheduler:
         return mean
 
     def stats(self) -> dict[str, int]:
-        """Counts since the start: submitted = done + dropped + queued + running at any moment.
+        """Returns cumulative counters; submitted = done + dropped + queued + running always holds.
 
-        ``late`` and ``failed`` are parts of ``done``; ``dropped_<reason>`` add up to ``dropped``.
+        ``late`` and ``failed`` are included in ``done``. The ``dropped_<reason>`` counters add up
+        to ``dropped``.
         """
         raw = ffi.new("edge_sched_stats *")
         _check(lib.edge_sched_get_stats(self._sched, raw))
@@ -330,7 +330,9 @@ class Scheduler:
         return counts
 
     def app_stats(self, app: int) -> dict[str, int]:
-        """Counts of one application; ``keep_ppm`` is the part of its jobs it is owed now."""
+        """Returns an application's counters. ``keep_ppm`` is the share of its jobs it is entitled
+        to.
+        """
         raw = ffi.new("edge_sched_app_stats *")
         _check(lib.edge_sched_get_app_stats(self._sched, (app,), raw))
         return {name: int(getattr(raw, name)) for name in _APP_COUNTS}
@@ -348,6 +350,8 @@ def _check(code: Any, pool: str = "") -> int:
     if code >= 0:
         return int(code)
     if code == _ENOSPC:
-        raise SchedulerFull(f"the scheduler's {pool} are in use; create it with more")
+        raise SchedulerFull(
+            f"all of the scheduler's {pool} are in use; create it with a higher limit"
+        )
     text = ffi.string(lib.edge_strerror(code)).decode()
-    raise UsageError(f"the scheduler refused the call: {text} (a number out of range?)")
+    raise UsageError(f"the scheduler rejected the call: {text} (an argument may be out of range)")

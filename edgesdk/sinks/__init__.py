@@ -1,7 +1,7 @@
-"""Delivers results: to JSON lines, a function, an MQTT broker, a web server.
+"""Result sinks: JSON lines files, Python callbacks, MQTT brokers and webhooks.
 
-Each sink has a bounded outbox and a thread; see :class:`edgesdk.sinks.base.Sink`. The libraries
-behind MQTT and HTTP are imported when such a sink is opened.
+Each sink has a bounded outbox and a delivery thread; see :class:`edgesdk.sinks.base.Sink`. The MQTT
+and HTTP libraries are imported only when such a sink is opened.
 """
 
 from typing import TYPE_CHECKING

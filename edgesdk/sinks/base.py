@@ -1,8 +1,8 @@
-"""Delivers records: the part that all sinks share, and the set of a node's sinks.
+"""The delivery logic common to all sinks, and the set of a node's sinks.
 
-A :class:`Sink` has an outbox and a thread that hands what waits there to its
-:class:`RecordWriter`, oldest first. Delivery is at least once: a record leaves the outbox when the
-writer has acknowledged it, so a crash between the two delivers it again, under the same id.
+A :class:`Sink` has an outbox and a thread that passes pending records to its :class:`RecordWriter`,
+oldest first. Delivery is at least once: a record is removed from the outbox only after the writer
+has acknowledged it, so after a crash it may be delivered again with the same id.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ Record = ResultRecord | Mapping[str, Any]
 
 _log = logging.getLogger("edgesdk.sinks")
 
-THREAD_NAME = "sink "  # followed by the sink's own
+THREAD_NAME = "sink "  # prefix; the sink's name follows
 _BACKOFF_FIRST_S = 0.25
 _IDLE_S = 60.0
 _QUIET_S = 10.0
 
 
 class WriterUnavailable(Exception):
-    """Reports that nothing can be delivered now; *retry_after*: the receiver's seconds."""
+    """The receiver is temporarily unavailable. *retry_after* is its requested delay in seconds."""
 
     def __init__(self, message: str, retry_after: float = 0.0) -> None:
         super().__init__(message)
@@ -46,10 +46,10 @@ class WriterUnavailable(Exception):
 
 @dataclass
 class DeliveryReport:
-    """Says what became of a batch: *done* are sequences that were delivered, *refused* those that
-    never will be, with the reason.
+    """The outcome of delivering a batch.
 
-    What is in neither is tried again, after a pause that *away* explains.
+    *done* holds the sequence numbers that were delivered, and *refused* those that were permanently
+    rejected, with the reason. All others are retried after a pause; *away* gives the cause.
     """
 
     done: list[int] = field(default_factory=list)
@@ -58,49 +58,49 @@ class DeliveryReport:
 
 
 class RecordWriter(ABC):
-    """Writes records to one receiver: the part of a sink that is its own.
+    """Writes records to one receiver: the protocol-specific part of a sink.
 
-    A subclass names its *kind* and *target* and writes :meth:`deliver`; the rest has defaults. One
-    thread calls it, except for :meth:`abort`.
+    A subclass sets *kind* and *target* and implements :meth:`deliver`. The other methods have
+    defaults. All methods except :meth:`abort` are called from one thread.
     """
 
     kind: str
     target: str  # without credentials
-    writes_file = False  # the file *target*: a frame is remembered until its record is in there
-    secrets: frozenset[str] = frozenset()  # to be hidden in messages of libraries
+    # If true, *target* is a file, and a frame stays in the journal until its record is written.
+    writes_file = False
+    secrets: frozenset[str] = frozenset()  # redacted from library error messages
     batch_records = 64
     batch_bytes = 1 << 20
-    longest_pause_s = 30.0  # between two tries
+    longest_pause_s = 30.0  # maximum delay between retries
 
     def open(self) -> None:  # noqa: B027  # nothing to check is as good
-        """Checks at once whether this can ever work; raises SinkError or UsageError if not."""
+        """Validates the configuration. Raises SinkError or UsageError if it can never work."""
 
     def route(self, record: Record) -> str:
-        """Returns what the receiver needs to know of a record beside its bytes, such as a topic."""
+        """Returns routing information that is stored with a record, such as an MQTT topic."""
         return ""
 
     def encode(self, record: Record) -> bytes:
-        """Returns the bytes that :meth:`deliver` is given of a record; pictures are base64."""
+        """Serializes a record to the payload passed to :meth:`deliver`. Images are base64."""
         return encode(record)
 
     @abstractmethod
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
-        """Delivers what it can, in bounded time; any exception means: none, try again."""
+        """Delivers as many records as possible in bounded time. On an exception all are retried."""
 
     def abort(self) -> None:  # noqa: B027
-        """Makes a :meth:`deliver` in progress end soon; called from another thread."""
+        """Interrupts a running :meth:`deliver`. Called from another thread."""
 
     def close(self) -> None:  # noqa: B027
-        """Releases what it holds; idempotent."""
+        """Releases the writer's resources. Idempotent."""
 
 
 class Sink:
-    """Delivers an application's records through *writer*, and keeps them in *outbox* until they
-    arrived. Thread-safe.
+    """Delivers records through *writer*, buffering them in *outbox* until they are acknowledged.
 
-    ``start`` raises :class:`~edgesdk.errors.SinkError` where it can never work. ``put`` never
-    blocks and never raises. What was not delivered when it closes stays in the outbox, if that is
-    on disk.
+    Thread-safe. ``start`` raises :class:`~edgesdk.errors.SinkError` if the configuration can never
+    work. ``put`` never blocks or raises. Records that are undelivered at close remain in the outbox
+    if it is on disk.
     """
 
     @deprecated.keyword("Sink(receiver=)", "receiver", "writer")
@@ -108,7 +108,7 @@ class Sink:
         self.name = name
         self.kind = writer.kind
         self.target = writer.target
-        # A receiver written for release 161d4af has neither of these.
+        # Writers built for release 161d4af have neither attribute.
         self.writes_file: bool = getattr(writer, "writes_file", False)
         self._encode = getattr(writer, "encode", encode)
         self._writer = writer
@@ -128,24 +128,22 @@ class Sink:
         self._thread = threading.Thread(target=self._run, name=f"{THREAD_NAME}{name}", daemon=True)
 
     def start(self) -> None:
-        """Begins to deliver, on a thread of its own. Raises SinkError or UsageError where it
-        never can.
-        """
+        """Starts the delivery thread. Raises SinkError or UsageError if it can never work."""
         self._writer.open()
         self._thread.start()
 
     def put(self, record: Record) -> None:
-        """Takes a record on its way; never blocks, never raises. Any thread."""
+        """Queues a record for delivery. Thread-safe; never blocks or raises."""
         try:
             writer = self._writer
             self._outbox.put(record_id(record), writer.route(record), self._encode(record))
         except Exception as error:
             with self._lock:
                 self._unwritable += 1
-            self._tell(f"a record that cannot be written is discarded: {error}")
+            self._tell(f"discarded a record that cannot be serialized: {error}")
 
     def flush(self, timeout: float) -> bool:
-        """Waits until all put so far was delivered or discarded; False if time ran out first."""
+        """Waits until all queued records are delivered or discarded. Returns False on timeout."""
         deadline = time.monotonic() + timeout
         self._try_now.set()
         with self._empty:
@@ -157,7 +155,7 @@ class Sink:
         return True
 
     def close(self, timeout: float = 1.0) -> None:
-        """Stops within *timeout* seconds; a receiver that answers may use half. Idempotent."""
+        """Stops within *timeout* seconds, using up to half of that time to deliver. Idempotent."""
         deadline = time.monotonic() + timeout
         if self._state == "delivering" or not self._retries:
             self.flush(timeout / 2)
@@ -172,7 +170,7 @@ class Sink:
             self._state = "closed"
 
     def stats(self) -> SinkStats:
-        """Returns where it stands now. Any thread."""
+        """Returns the sink's state and counters. Thread-safe."""
         counts = self._outbox.counts()
         with self._lock:
             return SinkStats(
@@ -206,8 +204,8 @@ class Sink:
         """Delivers the oldest records."""
         entries = self._outbox.peek(self._writer.batch_records, self._writer.batch_bytes)
         if not entries:
-            # It said that something waits: the disk will not show it, and must not be asked in a
-            # tight loop.
+            # Records are pending but cannot be read from the disk. Back off instead of retrying in
+            # a tight loop.
             error = self._outbox.counts().error
             return DeliveryReport(away=None if error is None else WriterUnavailable(error))
         try:
@@ -232,7 +230,7 @@ class Sink:
                 self._last_error = None
             self._empty.notify_all()
         for reason in set(delivery.refused.values()):
-            self._tell(f"refused permanently and discarded: {reason}")
+            self._tell(f"permanently rejected and discarded: {reason}")
         return delivery
 
     def _pause(self, failures: int, away: WriterUnavailable) -> None:
@@ -258,7 +256,7 @@ class Sink:
             self._say(text)
 
     def _say(self, text: str) -> bool:
-        """Logs *text* unless a line was logged a moment ago: not one line for each record."""
+        """Logs *text*, rate-limited so that a failure does not log one line per record."""
         now = time.monotonic()
         with self._lock:
             if now < self._quiet_until:
@@ -269,7 +267,7 @@ class Sink:
 
 
 def close_all(sinks: Iterable[Sink], timeout: float) -> None:
-    """Flushes and closes *sinks*, all at once, within about *timeout* seconds."""
+    """Flushes and closes *sinks* concurrently, within about *timeout* seconds."""
     deadline = time.monotonic() + timeout
     closers = [threading.Thread(target=s.close, args=(timeout,), daemon=True) for s in sinks]
     for thread in closers:
@@ -282,10 +280,10 @@ _PASSWORD = re.compile(r"^(\w+://)([^/:@]*):[^/]*@")
 
 
 class SinkSet:
-    """Opens sinks by kind and parameters; equal ones are the same sink. Thread-safe.
+    """Opens sinks by kind and parameters, sharing one sink among equal requests. Thread-safe.
 
-    Outboxes lie in the folder ``outbox`` of *state*, one file for each place; a password may
-    change over a restart. *limits* bound each outbox.
+    Outboxes are stored in the ``outbox`` directory under *state*, one file per destination, and are
+    kept if the destination's password changes. *limits* applies to each outbox.
     """
 
     def __init__(self, state: Path, limits: OutboxLimits | None = None) -> None:
@@ -295,10 +293,11 @@ class SinkSet:
         self._lock = threading.Lock()
 
     def open(self, kind: str, params: Mapping[str, Any]) -> Sink:
-        """Returns the started sink of *kind* (jsonl, callback, mqtt, webhook).
+        """Returns the running sink of *kind*: jsonl, callback, mqtt or webhook.
 
-        params: ``path``; ``function``; ``url`` and ``topic``; ``url`` and perhaps ``batch`` and
-        ``headers``. Raises SinkError or UsageError where it can never work.
+        The parameters are ``path`` for jsonl, ``function`` for callback, ``url`` and ``topic`` for
+        mqtt, and ``url`` with optional ``batch`` and ``headers`` for webhook. Raises SinkError or
+        UsageError if the configuration can never work.
         """
         key: object = kind, tuple(sorted((name, repr(value)) for name, value in params.items()))
         if "path" in params:
@@ -317,7 +316,7 @@ class SinkSet:
             return self._sinks[key]
 
     def add(self, sink: Sink) -> None:
-        """Starts *sink*, which no application declared, and keeps it with the others."""
+        """Starts and manages a *sink* that no application declared."""
         with self._lock:
             sink.start()
             self._sinks[sink.name] = sink
@@ -327,19 +326,19 @@ class SinkSet:
             return list(self._sinks.values())
 
     def stats(self) -> dict[str, SinkStats]:
-        """Returns where each sink stands, by its name, which is unique within the set."""
+        """Returns the statistics of each sink by name. Names are unique within the set."""
         with self._lock:
             return {sink.name: sink.stats() for sink in self._sinks.values()}
 
     def close_some(self, sinks: Iterable[Sink], timeout: float) -> None:
-        """Closes *sinks* only; equal ones that are opened later are new."""
+        """Closes only *sinks*. Opening an equal sink later creates a new one."""
         leaving = set(sinks)
         with self._lock:
             close_all(leaving, timeout)
             self._sinks = {key: sink for key, sink in self._sinks.items() if sink not in leaving}
 
     def close(self, timeout: float = 1.5) -> None:
-        """Delivers what can be delivered within *timeout* seconds, and stops; the rest is kept."""
+        """Flushes and stops all sinks within *timeout* seconds. Disk outboxes keep the rest."""
         with self._lock:
             close_all(self._sinks.values(), timeout)
 
@@ -379,6 +378,6 @@ class SinkSet:
         return next(name for name in names if name not in taken)
 
     def _outbox(self, kind: str, url: str, *more: str) -> Path:
-        """Returns the outbox of a destination, whose password may change."""
+        """Returns the outbox of a destination, identified without its password."""
         place = "\n".join((kind, _PASSWORD.sub(r"\1\2@", url), *more))
         return self._outboxes / f"{hashlib.sha256(place.encode()).hexdigest()[:16]}.sqlite"

@@ -1,4 +1,4 @@
-"""Passes records to a Python function, on a thread of its own."""
+"""Passes records to a Python function on a dedicated thread."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _ATTEMPTS = 3
 
 
 class CallbackSink(Sink):
-    """Calls *function* with each record, a dict as in the contract, in a thread of its own.
+    """Calls *function* with each record on a dedicated thread.
 
-    A function that raises is called with the same record again, three times in all; then the
-    record is discarded and counted. One that is slow holds up nothing: records wait, bounded by
-    *limits*, and the oldest are discarded. Each call gets a dict of its own.
+    Each call receives a new dict in the format of docs/results.md. If the function raises, it is
+    retried, and after three attempts the record is discarded and counted. A slow function does not
+    block the pipeline: records are buffered up to *limits*, and then the oldest are discarded.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Keeps the results of assigned applications until their operator has read them."""
+"""Buffers the results of assigned applications until the client that assigned them reads them."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 class ResultBatch(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the next results of a job, the oldest first.
+    """The next results of a job, oldest first.
 
-    records: each a :class:`~edgesdk.records.ResultRecord` in msgpack, in which pictures are bytes.
-    offset: to be given with the next request, which says that these have arrived. left: records
-    that wait behind them. discarded: records that were given up, for want of room, since the node
-    started.
+    records: :class:`~edgesdk.records.ResultRecord` values in msgpack, with images as bytes.
+    offset: pass it in the next request to acknowledge these records.
+    left: the number of records still pending after these.
+    discarded: records discarded for lack of space since the node started.
     """
 
     records: list[bytes]
@@ -37,15 +37,15 @@ class ResultBatch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobResults:
-    """Keeps records in *folder*, on disk, a bounded outbox for each job. Thread-safe.
+    """Stores records in *folder*, with one bounded disk outbox per job. Thread-safe.
 
-    A job is an application of an assignment, by its name there. What an earlier process left is
-    there again.
+    A job is an application of an assignment, identified by its name there. Records survive
+    restarts.
     """
 
     def __init__(self, folder: Path, limits: OutboxLimits) -> None:
         self._folder = folder
-        # With their pictures, for as long as their operator may be away.
+        # Records include images and must be kept while the client is offline.
         there = next(place for place in (folder, *folder.absolute().parents) if place.exists())
         room = min(_MOST_BYTES, shutil.disk_usage(there).free // 10)
         self._limits = replace(limits, bytes=max(limits.bytes, room))
@@ -57,8 +57,10 @@ class JobResults:
             self._open(file.stem)
 
     def want(self, jobs: Iterable[str]) -> None:
-        """Keeps the results of these *jobs* from now on; those of others until they are read.
-        Raises SinkError where the folder cannot be used."""
+        """Starts storing the results of *jobs*. Those of other jobs are kept until they are read.
+
+        Raises SinkError if the directory is unusable.
+        """
         with self._lock:
             self._wanted = frozenset(jobs)
             for job in self._wanted - self._jobs.keys():
@@ -67,7 +69,7 @@ class JobResults:
                 self._forget_if_empty(job)
 
     def put(self, record: ResultRecord) -> None:
-        """Keeps *record*, if its application is a job. Never blocks."""
+        """Stores *record* if its application is a job. Never blocks."""
         outbox = self._jobs.get(record.app)
         if outbox is None:
             return
@@ -78,13 +80,15 @@ class JobResults:
             outbox.put(record.id, "", data)
 
     def read(self, job: str, offset: int) -> ResultBatch:
-        """Forgets the results up to *offset*, which have arrived, and returns the next ones.
-        Raises UsageError for an unknown job."""
+        """Deletes the acknowledged results up to *offset* and returns the next ones.
+
+        Raises UsageError for an unknown job.
+        """
         with self._lock:
             outbox = self._jobs.get(job)
             if outbox is None:
                 known = ", ".join(sorted(self._jobs)) or "none"
-                raise UsageError(f"no results of a job {job!r} are kept here; jobs: {known}")
+                raise UsageError(f"this node has no results for job {job!r}; jobs: {known}")
             while True:
                 entries = outbox.peek(_BATCH_RECORDS, BATCH_BYTES)
                 arrived = [e.sequence for e in entries if e.sequence <= offset]
@@ -102,7 +106,7 @@ class JobResults:
             )
 
     def stats(self) -> dict[str, SinkStats]:
-        """Returns where the results of each job stand, by names such as ``job:people``."""
+        """Returns the statistics of each job, under names such as ``job:people``."""
         found = {}
         for job, outbox in list(self._jobs.items()):
             counts = outbox.counts()
@@ -121,7 +125,7 @@ class JobResults:
         return found
 
     def close(self, timeout: float) -> None:
-        """Writes what is in memory to the disk."""
+        """Writes buffered records to disk."""
         with self._lock:
             for outbox in self._jobs.values():
                 outbox.close(timeout)

@@ -1,6 +1,6 @@
-"""Appends records to a file as JSON lines: whole lines only, even after a full disk or a crash.
+"""Appends records to a JSON lines file, without leaving partial lines after a full disk or crash.
 
-Pictures in records become files of their own, in a folder beside it.
+Images in records are written as separate files in a directory next to it.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _NOT_YET = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.EMFILE, er
 
 
 class JsonLinesSink(Sink):
-    """Appends each record as a line to the file *path*.
+    """Appends each record as one line to the file *path*.
 
-    A batch is one write; where it does not fit (a full disk) the file is cut back to its last
-    whole line, and the records wait in memory, bounded by *limits*, until there is room. What a
-    crash tore off at the end is cut away when the file is opened again. The file is synced to the
-    disk when the sink closes. One sink at a time may write a file.
+    Each batch is a single write. If the disk is full, the file is truncated to its last complete
+    line, and records are buffered in memory, up to *limits*, until there is space. A partial line
+    left by a crash is removed when the file is reopened. The file is synced when the sink closes.
+    Only one sink can write to a file at a time.
     """
 
     def __init__(
@@ -46,11 +46,12 @@ class JsonLinesSink(Sink):
 
 
 class LineFile(RecordWriter):
-    """Appends records to one file, as whole lines.
+    """Appends records to one file as complete lines.
 
-    Pictures of ``results.jsonl`` are ``results.pictures/CAMERA/TIME-APPLICATION-NAME.jpg``, which
-    their record names as ``file``; each is there before the line that names it. *sync*:
-    closing waits until the disk has the lines.
+    The images of ``results.jsonl`` are stored as
+    ``results.pictures/CAMERA/TIME-APPLICATION-NAME.jpg`` and referenced by ``file`` in their
+    record. Each image is written before the line that references it. With *sync*, closing waits
+    until the lines are on disk.
     """
 
     kind = "jsonl"
@@ -64,7 +65,7 @@ class LineFile(RecordWriter):
         self._path = path
         self._file = -1
         self._regular = True
-        self._length = 0  # of whole lines
+        self._length = 0  # bytes in complete lines
 
     def open(self) -> None:
         try:
@@ -72,12 +73,12 @@ class LineFile(RecordWriter):
         except OSError as error:
             if error.errno not in _NOT_YET:
                 raise SinkError(
-                    f"cannot write results to {self._path}: {error.strerror}; name a file in a "
-                    "folder that exists and can be written"
+                    f"cannot write results to {self._path}: {error.strerror}; choose a file in an "
+                    "existing, writable directory"
                 ) from None
 
     def encode(self, record: Record) -> bytes:
-        """Returns the record's line; where it has pictures, a newline and their files follow."""
+        """Returns the record's line, followed by a newline and its image files if it has any."""
         asdict = msgspec.structs.asdict
         said = asdict(record) if isinstance(record, ResultRecord) else dict(record)
         if not self._regular or not said.get("outputs"):
@@ -97,7 +98,7 @@ class LineFile(RecordWriter):
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         try:
             if self._file >= 0 and self._regular and not self._in_place():
-                self.close()  # moved away (rotated) or deleted: go on in a new one
+                self.close()  # rotated or deleted: continue in a new file
             if self._file < 0:
                 self._open()
             lines = []
@@ -145,7 +146,7 @@ class LineFile(RecordWriter):
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise SinkError(
-                f"another sink or process writes to {self._path}; choose another file"
+                f"another sink or process is writing to {self._path}; choose another file"
             ) from None
 
     def _in_place(self) -> bool:
@@ -170,12 +171,14 @@ class LineFile(RecordWriter):
         try:
             os.ftruncate(self._file, self._length)
         except OSError:
-            self.close()  # opening it again cuts the torn line
+            self.close()  # reopening removes the partial line
 
 
 def picture_file(record: dict[str, Any], name: str) -> str:
-    """Returns ``CAMERA/TIME-APPLICATION-NAME.jpg`` for the picture *name* of *record*, whatever
-    signs a user's operator has put into the name."""
+    """Returns ``CAMERA/TIME-APPLICATION-NAME.jpg`` for the image *name* of *record*.
+
+    The name comes from a custom operator, so it is sanitized.
+    """
     captured = record["captured"]
     utc_ns = captured.utc_ns if isinstance(captured, CaptureTime) else captured["utc_ns"]
     moment = datetime.fromtimestamp(utc_ns // 10**9, timezone.utc)
@@ -188,7 +191,7 @@ def picture_file(record: dict[str, Any], name: str) -> str:
 
 
 def _cut_torn_line(file: int, path: Path) -> int:
-    """Truncates *file* after its last whole line; returns its new length."""
+    """Truncates *file* after its last complete line and returns its new length."""
     size = os.fstat(file).st_size
     start = size
     tail = b""
@@ -214,6 +217,6 @@ def _cut_torn_line(file: int, path: Path) -> int:
 
 def _not_ours(path: Path) -> SinkError:
     return SinkError(
-        f"{path} is not a file of JSON lines (its last line does not end): nothing was written to "
-        "it; name another file"
+        f"{path} is not a JSON lines file (its last line is unterminated) and was left unchanged; "
+        "choose another file"
     )

@@ -29,13 +29,14 @@ _WILDCARDS = "+#\x00"
 
 
 class MqttSink(Sink):
-    """Publishes each record, as JSON, to *topic* at the broker ``mqtt://[user:password@]host[:port]``.
+    """Publishes each record as JSON to *topic* at ``mqtt://[user:password@]host[:port]``.
 
-    ``mqtts://`` is TLS, verified with the system's authorities or those in the file *authorities*.
-    ``{app}`` and ``{camera}`` in *topic* are the record's. A record leaves the outbox in
-    the file *outbox* when the broker has acknowledged it (PUBACK). One that makes the broker hang
-    up eight times in a row, alone, is discarded and counted. Raises UsageError for a URL or topic
-    that cannot mean anything, SinkError where the outbox is in use.
+    ``mqtts://`` uses TLS, verified against the system's CAs or those in the file *authorities*.
+    ``{app}`` and ``{camera}`` in *topic* are replaced with the record's values. A record is removed
+    from the outbox file *outbox* when the broker acknowledges it (PUBACK). A record that, sent
+    alone, makes the broker disconnect eight times in a row is discarded and counted.
+
+    Raises UsageError for an invalid URL or topic, and SinkError if the outbox is in use.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class _MqttWriter(RecordWriter):
         try:
             parts = split_url(url)
             if parts.scheme not in ("mqtt", "mqtts"):
-                raise ValueError("it is of another protocol")
+                raise ValueError("unsupported URL scheme")
         except ValueError as error:
             raise UsageError(
                 f"MQTT sink {redact_url(url)!r}: {error}; expected mqtt://HOST:PORT or "
@@ -101,7 +102,7 @@ class _MqttWriter(RecordWriter):
         topic = self._topic
         for part in ("app", "camera"):
             name = record[part] if isinstance(record, Mapping) else getattr(record, part)
-            # What one level of a topic may not have.
+            # These characters are not allowed within a topic level.
             topic = topic.replace(f"{{{part}}}", re.sub(r"[+#/\0]", "_", str(name)))
         return topic
 
@@ -125,7 +126,7 @@ class _MqttWriter(RecordWriter):
             self.batch_records = 64
             return DeliveryReport(done=done)
         away = WriterUnavailable(
-            gone or f"no acknowledgement from the broker in {_ACKNOWLEDGE_S:.0f} s"
+            gone or f"no acknowledgement from the broker within {_ACKNOWLEDGE_S:.0f} s"
         )
         delivery = self._strike(entries, done, away)
         self.close()
@@ -134,7 +135,7 @@ class _MqttWriter(RecordWriter):
     def _strike(
         self, entries: Sequence[OutboxEntry], done: list[int], away: WriterUnavailable
     ) -> DeliveryReport:
-        """Counts how often the broker hung up on a record, which is then given up."""
+        """Counts broker disconnects caused by a record, so that it is eventually discarded."""
         if done or self._aborted or self._gone is None:
             self._struck = None
             return DeliveryReport(done=done, away=away)
@@ -144,7 +145,10 @@ class _MqttWriter(RecordWriter):
         self.batch_records = 1
         if len(entries) == 1 and self._strikes > _STRIKES:
             self._struck = None
-            reason = f"the broker hangs up on record {first.id} ({len(first.payload)} bytes)"
+            reason = (
+                f"the broker closes the connection on record {first.id} ({len(first.payload)} "
+                "bytes)"
+            )
             return DeliveryReport(refused={first.sequence: reason})
         return DeliveryReport(away=away)
 
@@ -179,7 +183,7 @@ class _MqttWriter(RecordWriter):
             )
             if self._connected and self._gone is None:
                 return client
-            gone = self._gone or "no answer from the broker"
+            gone = self._gone or "no response from the broker"
         self.close()
         raise WriterUnavailable(gone)
 
@@ -203,14 +207,14 @@ class _MqttWriter(RecordWriter):
         def on_connect(_client: Any, _data: Any, _flags: Any, reason: Any, _more: Any) -> None:
             with self._changed:
                 if reason.is_failure:
-                    self._gone = f"the broker refuses the connection: {reason}"
+                    self._gone = f"the broker refused the connection: {reason}"
                 else:
                     self._connected = True
                 self._changed.notify_all()
 
         def on_disconnect(_client: Any, _data: Any, _flags: Any, reason: Any, _more: Any) -> None:
             with self._changed:
-                self._gone = self._gone or f"the broker hung up: {reason}"
+                self._gone = self._gone or f"the broker closed the connection: {reason}"
                 self._changed.notify_all()
 
         def on_publish(_client: Any, _data: Any, mid: int, _reason: Any, _more: Any) -> None:

@@ -1,10 +1,9 @@
-"""Keeps records that wait to be delivered: bounded, the oldest given up first.
+"""Bounded buffers for undelivered records. When one is full, the oldest records are discarded.
 
-:class:`Outbox` is for receivers on this machine and ends with the process.
-:class:`DiskOutbox` survives the receiver's absence, a restart and ``kill -9``: a thread of its own
-writes what it takes into an SQLite file (WAL, ``synchronous=NORMAL``: whole after a power cut,
-which may cost what was written in the last moments). While the disk refuses, records wait in memory
-and are delivered from there.
+:class:`Outbox` is in memory and serves local receivers. :class:`DiskOutbox` survives receiver
+outages, restarts and ``kill -9``: a background thread writes its records to an SQLite file. With
+WAL and ``synchronous=NORMAL``, a power failure can lose the latest writes but does not corrupt the
+file. While the disk fails, records are buffered in memory and delivered from there.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ _PRAGMAS = (
 
 @dataclass(frozen=True)
 class OutboxEntry:
-    """Holds one record on its way: *sequence* orders the outbox, *route* is for its receiver."""
+    """A pending record. *sequence* orders the outbox, and *route* is passed to the writer."""
 
     sequence: int
     id: str
@@ -61,7 +60,7 @@ class OutboxEntry:
 
 @dataclass(frozen=True)
 class OutboxLimits:
-    """Limits how much an outbox keeps: records, and bytes of their payloads."""
+    """The maximum number of records and of payload bytes in an outbox."""
 
     records: int = 100_000
     bytes: int = 64 << 20
@@ -69,7 +68,7 @@ class OutboxLimits:
 
 @dataclass(frozen=True)
 class OutboxCounts:
-    """Counts records; *undurable* of the *pending* ones are in memory only."""
+    """Record counters. *undurable* is the number of *pending* records that are only in memory."""
 
     pending: int
     undurable: int
@@ -78,7 +77,7 @@ class OutboxCounts:
 
 
 class EntryQueue:
-    """Keeps entries in memory within limits. Not thread-safe."""
+    """A bounded in-memory queue of entries. Not thread-safe."""
 
     def __init__(self, limits: OutboxLimits) -> None:
         self._limits = limits
@@ -89,7 +88,7 @@ class EntryQueue:
         return len(self._entries)
 
     def append(self, entry: OutboxEntry) -> int:
-        """Adds *entry*; returns how many were given up: the oldest, or this one if too large."""
+        """Adds *entry* and returns the number discarded: the oldest, or *entry* if too large."""
         if len(entry.payload) > self._limits.bytes:
             return 1
         self._entries.append(entry)
@@ -101,7 +100,7 @@ class EntryQueue:
         return given_up
 
     def head(self, records: int, size: int) -> list[OutboxEntry]:
-        """Returns the oldest, at most *records* and *size* bytes of payload."""
+        """Returns the oldest entries, up to *records* entries and *size* payload bytes."""
         found: list[OutboxEntry] = []
         for entry in self._entries:
             size -= len(entry.payload)
@@ -111,10 +110,10 @@ class EntryQueue:
         return found
 
     def remove(self, sequences: Collection[int]) -> int:
-        """Forgets these; returns how many were still there."""
+        """Removes the given entries and returns how many were present."""
         before = len(self._entries)
         gone = set(sequences)
-        while self._entries and self._entries[0].sequence in gone:  # mostly all of them
+        while self._entries and self._entries[0].sequence in gone:  # the common case
             self._bytes -= len(self._entries.popleft().payload)
         for entry in [entry for entry in self._entries if entry.sequence in gone]:
             self._entries.remove(entry)
@@ -123,8 +122,7 @@ class EntryQueue:
 
 
 class Outbox:
-    """Keeps records in memory until they are delivered; ends with the process. Thread-safe: one
-    thread takes, any may put."""
+    """An in-memory outbox. Thread-safe for one consumer and any number of producers."""
 
     def __init__(self, limits: OutboxLimits) -> None:
         self._limits = limits
@@ -136,7 +134,7 @@ class Outbox:
         self._closed = False
 
     def put(self, id: str, route: str, payload: bytes) -> None:
-        """Keeps a record, without waiting for a disk; discards and counts what no longer fits."""
+        """Adds a record without waiting for disk I/O. Overflow is discarded and counted."""
         with self._changed:
             if self._closed or len(payload) > self._limits.bytes:
                 self._discarded += 1
@@ -146,35 +144,35 @@ class Outbox:
             self._changed.notify_all()
 
     def peek(self, records: int, size: int) -> list[OutboxEntry]:
-        """Returns the oldest: one at least, at most *records* and *size* bytes of payload."""
+        """Returns the oldest entries: at least one, up to *records* and *size* payload bytes."""
         with self._changed:
             return self._queue.head(records, size)
 
     def remove(self, sequences: Collection[int]) -> int:
-        """Forgets these; returns how many were still there."""
+        """Removes the given entries and returns how many were present."""
         with self._changed:
             return self._queue.remove(sequences)
 
     def wait(self, timeout: float) -> bool:
-        """Waits until :meth:`peek` may have something, or :meth:`wake` is called."""
+        """Waits until :meth:`peek` may return entries, or until :meth:`wake` is called."""
         with self._changed:
             found = self._changed.wait_for(lambda: self._woken or self._takeable(), timeout)
             self._woken = False
             return found
 
     def wake(self) -> None:
-        """Ends a :meth:`wait`."""
+        """Interrupts :meth:`wait`."""
         with self._changed:
             self._woken = True
             self._changed.notify_all()
 
     def counts(self) -> OutboxCounts:
-        """Returns what it holds and has discarded."""
+        """Returns the numbers of pending and discarded records."""
         with self._changed:
             return OutboxCounts(len(self._queue), 0, self._discarded, None)
 
     def close(self, timeout: float) -> None:
-        """Writes what is in memory to the disk, if there is one. Puts are discarded from now on."""
+        """Writes buffered records to disk, if there is a file. Later records are discarded."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -187,11 +185,11 @@ _TAIL = OutboxLimits(records=8192, bytes=16 << 20)
 
 
 class DiskOutbox(Outbox):
-    """Keeps records in the file *path*, which one process at a time may use.
+    """An outbox stored in the file *path*, which only one process can use at a time.
 
-    A file that is no database, or a broken one, is set aside under another name. Raises SinkError
-    where another process uses the file, it has a newer format, or its folder cannot be made; a disk
-    that is full is no error: it shows in :meth:`counts`.
+    A corrupt or non-database file is renamed and replaced. Raises SinkError if another process uses
+    the file, the file has a newer format, or its directory cannot be created. A full disk does not
+    raise; it is reported by :meth:`counts`.
     """
 
     def __init__(
@@ -206,17 +204,17 @@ class DiskOutbox(Outbox):
         except SinkError:
             os.close(self._lock_file)
             raise
-        # _changed guards the counters and the queue of what is not yet on the disk; it is held
-        # shortly, never while the disk works. _disk guards the database; taken before _changed.
+        # _changed guards the counters and the in-memory queue, and is never held during disk I/O.
+        # _disk guards the database and is acquired before _changed.
         self._disk = threading.Lock()
         self._database: sqlite3.Connection | None = None
         self._queue = EntryQueue(
             OutboxLimits(min(limits.records, _TAIL.records), min(limits.bytes, _TAIL.bytes))
         )
-        self._removed: set[int] = set()  # delivered, but the disk did not let us delete them
+        self._removed: set[int] = set()  # delivered, but deleting them from the disk failed
         self._stored = 0
         self._stored_bytes = 0
-        # Above whatever an earlier agent left there, though it may be unreadable for now.
+        # Start above any sequence number of an earlier run, even if the file is unreadable now.
         self._sequence = time.time_ns()
         self._error: str | None = None
         with self._disk:
@@ -258,7 +256,7 @@ class DiskOutbox(Outbox):
     def close(self, timeout: float) -> None:
         super().close(timeout)
         self._writer.join(timeout)
-        if self._writer.is_alive():  # a disk that hangs: the daemon thread ends with the process
+        if self._writer.is_alive():  # the disk hangs; the daemon thread exits with the process
             return
         with self._disk:
             with self._changed:
@@ -288,7 +286,7 @@ class DiskOutbox(Outbox):
                 return
 
     def _store_tail(self) -> bool:
-        """Moves the oldest records in memory to the disk; returns False if the disk refuses."""
+        """Moves the oldest in-memory records to the disk. Returns False if the write fails."""
         with self._disk:
             if self._database is None and not self._try_open():
                 return False
@@ -304,7 +302,7 @@ class DiskOutbox(Outbox):
                 return False
             with self._changed:
                 moved = self._queue.remove([entry.sequence for entry in entries])
-                # What put() gave up while it was being written is on the disk after all.
+                # Records that put() discarded during the write reached the disk after all.
                 self._discarded -= len(entries) - moved
                 self._changed.notify_all()
             self._recovered()
@@ -354,7 +352,7 @@ class DiskOutbox(Outbox):
         return found
 
     def _forget(self, database: sqlite3.Connection, wanted: set[int]) -> int:
-        """Deletes *wanted*; if the disk does not allow it, remembers that they were delivered."""
+        """Deletes *wanted*. If that fails, marks the records as delivered in memory."""
         sizes = [
             length
             for sequence, length in database.execute(
@@ -388,7 +386,7 @@ class DiskOutbox(Outbox):
         return self._database is not None
 
     def _open(self) -> None:
-        check_database(self._path, _FORMAT, SinkError)  # again: the disk may have been away
+        check_database(self._path, _FORMAT, SinkError)  # again: the disk may have been unavailable
         os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         database = sqlite3.connect(self._path, timeout=1.0, check_same_thread=False)
         try:
@@ -397,7 +395,7 @@ class DiskOutbox(Outbox):
             with database:
                 database.execute(_SCHEMA)
             if not database.execute("PRAGMA user_version").fetchone()[0]:
-                with suppress(sqlite3.OperationalError):  # on a full disk it is still delivered
+                with suppress(sqlite3.OperationalError):  # delivery must also work on a full disk
                     database.execute(f"PRAGMA user_version = {_FORMAT}")
             stored, size, last = database.execute(
                 "SELECT COUNT(*), SUM(LENGTH(payload)), MAX(sequence) FROM records"
@@ -412,7 +410,7 @@ class DiskOutbox(Outbox):
             self._changed.notify_all()
 
     def _fail(self, error: sqlite3.Error | OSError | SinkError) -> None:
-        """Remembers the disk's error; renames a damaged database. Call it with _disk held."""
+        """Records a disk error and renames a corrupt database. Requires _disk."""
         text = f"outbox {self._path}: {error}"
         broken = isinstance(error, sqlite3.DatabaseError) and type(error) is sqlite3.DatabaseError
         if broken:
@@ -426,7 +424,7 @@ class DiskOutbox(Outbox):
                     self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
                 text = f"{text}; set aside as {aside.name}"
             except OSError as second:
-                text = f"{text}; and it cannot be set aside: {second.strerror}"
+                text = f"{text}; renaming it failed: {second.strerror}"
         with self._changed:
             if broken:
                 self._discarded += self._stored
@@ -453,15 +451,15 @@ def _lock(path: Path) -> int:
         descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         raise SinkError(
-            f"cannot keep an outbox in {path.parent}: {error.strerror}; give the node another "
-            "state folder"
+            f"cannot create an outbox in {path.parent}: {error.strerror}; configure another state "
+            "directory for the node"
         ) from None
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os.close(descriptor)
         raise SinkError(
-            f"the outbox {path} is used by another agent; stop it, or give this one another "
-            "state folder"
+            f"the outbox {path} is used by another agent; stop it, or configure another state "
+            "directory for this one"
         ) from None
     return descriptor

@@ -30,12 +30,14 @@ _REFUSES_RECORD = (400, 409, 413, 422)
 class WebhookSink(Sink):
     """Posts records to *url*, up to *batch* at a time: ``{"schema": 1, "records": [...]}``.
 
-    A 2xx answer is an acknowledgement. 400, 409, 413 and 422 reject the content: the batch is
+    A 2xx response is an acknowledgement. 400, 409, 413 and 422 reject the content: the batch is
     halved until the rejected record is found, which is discarded and counted. Anything else,
     including 401, 403 and 404, is retried with backoff, or after ``Retry-After`` if the server
-    sends it. Redirects are not followed. A user and password in *url* become basic authentication;
-    *headers* are sent along, and never shown. Records wait in the file *outbox*. Raises UsageError
-    for an invalid URL, SinkError where the outbox is in use.
+    sends it. Redirects are not followed. A user and password in *url* are sent as basic
+    authentication. *headers* are added to each request and never logged. Records are buffered in
+    the file *outbox*.
+
+    Raises UsageError for an invalid URL, and SinkError if the outbox is in use.
     """
 
     def __init__(
@@ -72,7 +74,7 @@ class _WebhookWriter(RecordWriter):
         if not 1 <= batch <= 1000:
             raise UsageError(f"webhook {self.target!r}: batch = {batch}: expected 1 to 1000")
         self.batch_records = batch
-        # Not in the URL, which libraries log.
+        # Keep the credentials out of the URL, which libraries log.
         self._user, self._password = unquote(parts.username or ""), unquote(parts.password or "")
         self._url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
         self._headers = {**headers, "Content-Type": "application/json"}
@@ -112,7 +114,7 @@ class _WebhookWriter(RecordWriter):
         self._loop = self._client = None
 
     async def _deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
-        """Posts *entries*; if the server refuses the whole, in halves."""
+        """Posts *entries*, splitting the batch in half if the server rejects it."""
         delivery = DeliveryReport()
         waiting = [list(entries)]
         while waiting:
@@ -132,7 +134,7 @@ class _WebhookWriter(RecordWriter):
         return delivery
 
     async def _post(self, entries: Sequence[OutboxEntry]) -> str | None:
-        """Returns None if acknowledged, the reason if refused; raises ReceiverAway otherwise."""
+        """Returns None if acknowledged or the reason if rejected; else raises WriterUnavailable."""
         import httpx
 
         body = b'{"schema":1,"records":[' + b",".join(e.payload for e in entries) + b"]}"
@@ -142,12 +144,12 @@ class _WebhookWriter(RecordWriter):
             raise WriterUnavailable(str(error) or type(error).__name__) from None
         if 200 <= status < 300:
             return None
-        text = f"the server answers {status} {httpx.codes.get_reason_phrase(status)}".rstrip()
+        text = f"the server returned {status} {httpx.codes.get_reason_phrase(status)}".rstrip()
         if status in _REFUSES_RECORD:
             return text
         if 300 <= status < 400:
             there = redact_url(headers.get("Location", "nowhere"))
-            text += f", to {there}; give the sink that address"
+            text += f", to {there}; use that address for the sink"
         raise WriterUnavailable(text, _retry_after(headers.get("Retry-After", "")))
 
     async def _request(self, body: bytes) -> tuple[int, httpx.Headers]:
@@ -161,13 +163,13 @@ class _WebhookWriter(RecordWriter):
                 headers=self._headers,
                 auth=(self._user, self._password) if self._user or self._password else None,
             )
-        # Only the head of the answer is read: its body may be without end.
+        # Read only the response headers, because the body may be unbounded.
         async with self._client.stream("POST", self._url, content=body) as answer:
             return answer.status_code, answer.headers
 
 
 def _not_of_a_sink(record: logging.LogRecord) -> bool:
-    """Returns whether a log record is not of a sink: httpx logs whole URLs, tokens included."""
+    """Filters out log records from sink threads: httpx logs full URLs, including tokens."""
     return not (record.threadName or "").startswith(THREAD_NAME)
 
 

@@ -1,4 +1,4 @@
-"""Provides what tests of things built on edgesdk need: small models, a LAN, a conformance suite."""
+"""Test utilities for code built on edgesdk: small models, an emulated LAN, a conformance suite."""
 
 import contextlib
 

@@ -1,4 +1,4 @@
-"""Tests what every backend must do: run the tests on your own with pytest.
+"""The backend conformance suite. Subclass it to test a custom backend with pytest.
 
 ::
 
@@ -11,8 +11,8 @@
         def make_backend(self):
             return MyBackend()
 
-The small models are made on the spot (``pip install onnx`` or ``ai-edge-litert``). A backend with
-a file format of its own overrides ``BackendConformance.make_models``.
+The test models are generated at run time (``pip install onnx`` or ``ai-edge-litert``). A backend
+with a custom file format overrides ``BackendConformance.make_models``.
 """
 
 from __future__ import annotations
@@ -63,13 +63,16 @@ Answer = Callable[[NDArray[Any]], Tensors]
 
 @dataclass(frozen=True)
 class ConformanceModels:
-    """Holds the models that a backend is tested on; None where its format has no such thing.
+    """The models used to test a backend. A model is None if the format cannot express it.
 
-    cnn: input ``image`` float32, batchable, outputs ``scores`` and ``features``; answer: what it
-    gives for an image. heavy: the same with more than 1 MB of weights. slow: at least 50 ms an
-    inference on one thread. mixes_rows: gives a row of a batch what it does not give it alone.
-    unsupported: has an operator of the name *unsupported_operator* that nobody has. card: fields of
-    ``ModelFile`` for a runtime that does not open the file itself: it cannot check a card by it.
+    cnn: has a batchable float32 input ``image``, and outputs ``scores`` and ``features``.
+    answer: returns the expected outputs of cnn for an image.
+    heavy: like cnn, with more than 1 MB of weights.
+    slow: takes at least 50 ms per inference on one thread.
+    mixes_rows: gives a different result for a row in a batch than for that row alone.
+    unsupported: contains the operator *unsupported_operator*, which no runtime implements.
+    card: ``ModelFile`` fields for a runtime that does not open the file itself, and therefore
+        cannot check a card against it.
     """
 
     cnn: Path
@@ -82,7 +85,7 @@ class ConformanceModels:
     card: Mapping[str, Any] = field(default_factory=dict)
 
     def file(self, path: Path) -> ModelFile:
-        """Returns the model at *path* as the backend is given it."""
+        """Returns the model at *path* in the form that is passed to the backend."""
         return ModelFile.of(path, **self.card)
 
 
@@ -113,11 +116,12 @@ def _write(
 
 
 class BackendConformance:
-    """Tests a backend. Subclass with a name that starts with ``Test``, and give ``make_backend``.
+    """Conformance tests for a backend. Subclass it as ``Test...`` and define ``make_backend``.
 
-    format: of the models that are made, ``onnx`` or ``tflite``. device: default the backend's
-    first. load_cycles, inferences: how often a model is
-    loaded and unloaded, and run. growth_limit: the bytes by which the process may then grow.
+    format: the format of the generated models, ``onnx`` or ``tflite``.
+    device: the device to test; by default the backend's first.
+    load_cycles, inferences: the number of load/unload cycles and inferences in the leak tests.
+    growth_limit: the allowed memory growth in those tests, in bytes.
     """
 
     format = "onnx"
@@ -132,7 +136,7 @@ class BackendConformance:
         raise NotImplementedError("return the backend under test")
 
     def make_models(self, directory: Path) -> ConformanceModels:
-        """Returns the models to test it on, written to *directory*."""
+        """Writes the test models to *directory* and returns them."""
         pytest.importorskip("onnx" if self.format == "onnx" else "ai_edge_litert")
         make = {"onnx": onnx_models, "tflite": tflite_models}[self.format]
         return make(directory)
@@ -193,7 +197,7 @@ class BackendConformance:
 
     def test_equal_inputs_give_equal_bytes(self, backend: Backend, session: Session) -> None:
         if not backend.caps.deterministic:
-            pytest.skip("the backend does not claim it")
+            pytest.skip("the backend does not declare this capability")
         (inputs,) = samples(session.describe().inputs, 1)
         first, second = session.infer(inputs), session.infer(inputs)
         assert {k: v.tobytes() for k, v in first.items()} == {
@@ -294,7 +298,7 @@ class BackendConformance:
             same(ticket.result(30), models.answer(one["image"]))
         numbers = [t.number for t in tickets]
         assert numbers == list(range(numbers[0], numbers[0] + 12))
-        # A ticket's callback runs just after its result is there.
+        # A ticket's callback runs just after its result becomes available.
         session.submit(asked[0]).result(30)
         assert sorted(ended) == numbers
         if backend.caps.in_order:
@@ -371,8 +375,8 @@ class BackendConformance:
             finally:
                 stop.set()
                 ticker.join()
-        # The best of six: a busy machine silences the ticker too, but not every time.
-        assert min(silent) < 0.4, f"of each call another thread was kept out for {silent}"
+        # Use the best of six: a busy machine also delays the ticker, but not every time.
+        assert min(silent) < 0.4, f"each call blocked another thread for {silent}"
 
     def test_unload_twice_is_harmless_and_infer_after_it_says_so(self, fresh: Session) -> None:
         inputs = stack(fresh.describe(), 1)
@@ -509,20 +513,20 @@ class BackendConformance:
 
 
 def opens_the_file(models: ConformanceModels) -> None:
-    """Skips the test where the runtime only passes the file on."""
+    """Skips the test if the runtime only forwards the file without opening it."""
     if models.card:
         pytest.skip("the runtime does not open the file itself")
 
 
 def needs(path: Path | None) -> Path:
-    """Returns the model at *path*; skips the test where there is none."""
+    """Returns the model at *path*, or skips the test if there is none."""
     if path is None:
-        pytest.skip("there is no such model in its format")
+        pytest.skip("this test model is not available in the backend's format")
     return path
 
 
 def stack(spec: IOSpec, batch: int) -> Tensors:
-    """Inputs of *batch* different rows."""
+    """Returns inputs with *batch* distinct rows."""
     rows = samples(spec.inputs, batch)
     return {name: np.concatenate([row[name] for row in rows]) for name in rows[0]}
 

@@ -1,4 +1,4 @@
-"""Provides a stand-in for an accelerator: real results at a stated speed, faults on demand."""
+"""An emulated accelerator that returns real results at a given speed and can inject faults."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ Fault = Literal["", "gone", "hangs", "fails"]
 
 
 class StandInBackend(BaseBackend):
-    """Imitates a backend with one device that takes *seconds* an inference, whatever the batch.
+    """An emulated backend with one device that takes *seconds* per inference at any batch size.
 
-    Results are those of *behind*, a backend that works here. Set *fault* at any time: ``gone`` (as
-    a stick that was pulled), ``hangs`` (until the fault is another) or ``fails``.
+    Results come from *behind*, a backend that works on this machine. Set *fault* at any time to
+    ``gone`` (like an unplugged USB device), ``hangs`` (until *fault* changes) or ``fails``.
     """
 
     suffixes = (".onnx", ".tflite")
@@ -63,11 +63,11 @@ class StandInBackend(BaseBackend):
         return _StandInSession(self, self._behind.load(artifact, "CPU", one))
 
     def wait(self) -> None:
-        """Takes the time of an inference, or ends as the fault says."""
+        """Waits for the duration of one inference, or applies the current fault."""
         with self._changed:
             self._changed.wait_for(lambda: self._fault != "hangs")
         if self.fault == "gone":
-            raise DeviceLost(f"{self.name} was pulled", backend=self.name, device="chip")
+            raise DeviceLost(f"{self.name} was unplugged", backend=self.name, device="chip")
         if self.fault == "fails":
             raise InferFailed(f"{self.name} failed", backend=self.name, device="chip")
         self.inferences += 1

@@ -1,8 +1,7 @@
-"""Makes a LAN of network namespaces: one for each host, all at a bridge in a namespace of its own.
+"""Emulates a LAN with one network namespace per host, joined by a bridge in another namespace.
 
-Needs root and iproute2; nothing of it touches the machine's own network. Links can be made slow,
-and cut so that neither end is told: what crosses a cut link is lost in silence, as behind a broken
-switch.
+Requires root and iproute2, and does not affect the machine's own network. Links can be throttled or
+cut. A cut link drops packets silently, like a failed switch.
 """
 
 from __future__ import annotations
@@ -40,9 +39,9 @@ def lan_possible() -> bool:
 
 
 class Lan:
-    """Makes *hosts* namespaces that reach each other, ``10.99.N.1`` and on; a context manager.
+    """A context manager that creates *hosts* connected namespaces, addressed from ``10.99.N.1``.
 
-    rate: megabits a second of each link and direction; None leaves them as fast as memory.
+    *rate* is the Mb/s of each link in each direction. None means unlimited.
     """
 
     def __init__(self, hosts: int, *, rate: float | None = None) -> None:
@@ -81,11 +80,11 @@ class Lan:
         return f"{self._net}.{host}"
 
     def inside(self, host: int, command: Sequence[str]) -> list[str]:
-        """Returns *command* as it runs on *host*: the process that it starts is *command*'s own."""
+        """Wraps *command* to run on *host*. The started process is *command* itself."""
         return ["nsenter", f"--net=/run/netns/{self._namespace(host)}", *command]
 
     def call(self, function: Callable[[], Any]) -> Any:
-        """Returns what *function* does, run at the switch, from where it reaches every host."""
+        """Calls *function* in the switch's namespace, which can reach every host."""
         found: list[Any] = []
 
         def run() -> None:
@@ -105,14 +104,14 @@ class Lan:
         return found[0]
 
     def cut(self, host: int) -> None:
-        """Cuts *host* off: nothing reaches it and nothing leaves it, but no interface goes down."""
+        """Drops all traffic to and from *host* without taking an interface down."""
         self._port_state(host, "0")
 
     def mend(self, host: int) -> None:
         self._port_state(host, "3")
 
     def replug(self, host: int) -> None:
-        """Takes *host*'s link out and puts it in again, faster than anybody looks."""
+        """Disconnects and reconnects *host*'s link too quickly for polling to notice."""
         _run("ip", "-n", self._switch, "link", "del", f"p{host}")
         self._connect(host)
 
@@ -144,7 +143,7 @@ class Lan:
         _run("ip", "-n", space, "addr", "add", f"{self.address(host)}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
             _run("ip", "-n", space, "link", "set", device, "up")
-        # Multicast goes where the default route goes.
+        # Multicast follows the default route.
         _run("ip", "-n", space, "route", "add", "default", "dev", "eth0")
         if self._rate is not None:
             self.limit(host, self._rate)

@@ -1,7 +1,8 @@
-"""Makes small models that show what a backend gets right.
+"""Generates small models for testing backends.
 
-Every function but :func:`cnn_answer` gives the bytes of a file. The ``.tflite`` ones need
-``ai-edge-litert``, the ``.onnx`` ones ``onnx``. Weights are the same at every call.
+Every function except :func:`cnn_answer` returns the contents of a model file. The ``.tflite``
+models require ``ai-edge-litert``, and the ``.onnx`` models require ``onnx``. Weights are
+deterministic.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _TYPES = {
 
 
 def weights(*shape: int, seed: int) -> Floats:
-    """Draws random weights that keep the size of what goes through them."""
+    """Returns random weights scaled to preserve the magnitude of activations."""
     scale = 1.0 / np.sqrt(np.prod(shape[1:]) or 1)
     made = np.random.default_rng(seed).standard_normal(shape) * scale
     return np.asarray(made, np.float32)
@@ -87,7 +88,7 @@ def tflite_custom_operator(name: str = "edgesdk-unknown") -> bytes:
 
 
 def tflite_relu() -> bytes:
-    """Makes ``x`` [1, 4] -> ``y`` = max(x, 0): what the LiteRT backend tests itself with."""
+    """Makes ``x`` [1, 4] -> ``y`` = max(x, 0), the LiteRT backend's self-test model."""
     w = TfliteWriter()
     x, y = w.tensor("x", [1, 4]), w.tensor("y", [1, 4])
     w.operator("RELU", [x], [y])
@@ -99,7 +100,8 @@ def onnx_cnn(
 ) -> bytes:
     """Makes ``image`` [batch, 3, size, size] -> ``scores`` [batch, 10], ``features``.
 
-    batch: a name leaves it open. dtype ``uint8``: the input is cast and scaled to [-1, 1) first.
+    A string for *batch* makes that dimension dynamic. With dtype ``uint8``, the input is first cast
+    and scaled to [-1, 1).
     """
     from onnx import helper
 
@@ -144,7 +146,7 @@ def onnx_cnn(
 
 
 def onnx_mixes_rows(length: int = 8) -> bytes:
-    """Makes ``x`` [n, length] -> ``y`` = x - mean over the batch: rows that are wrong."""
+    """Makes ``x`` [n, length] -> ``y`` = x - batch mean, so batching changes each row's result."""
     from onnx import helper
 
     nodes = [
@@ -168,7 +170,7 @@ def onnx_custom_operator(name: str = "EdgesdkUnknown") -> bytes:
 
 
 def onnx_relu() -> bytes:
-    """Makes ``x`` [1, 4] -> ``y`` = max(x, 0): what the ONNX Runtime backend tests itself with."""
+    """Makes ``x`` [1, 4] -> ``y`` = max(x, 0), the ONNX Runtime backend's self-test model."""
     from onnx import helper
 
     shape = ("float32", [1, 4])
@@ -207,11 +209,11 @@ def onnx_file(
 
 
 def cnn_answer(image: NDArray[Any], *, layout: str, width: int = 8) -> dict[str, Floats]:
-    """Returns what ``onnx_cnn`` (layout ``NCHW``) or ``tflite_cnn`` (``NHWC``) gives for a batch,
-    in numpy: the answer that no runtime had a hand in.
+    """Computes the reference output of ``onnx_cnn`` (``NCHW``) or ``tflite_cnn`` (``NHWC``) in
+    numpy.
 
-    Whole-number images are dequantised as the models do it: uint8 around 128, int8 around 0, over
-    128. The two formats pad differently, so their outputs are not the same.
+    Integer images are dequantised as in the models: zero point 128 for uint8 and 0 for int8, scale
+    1/128. The two formats pad differently, so their outputs differ.
     """
     real: NDArray[Any] = image.astype(np.float32)
     if image.dtype.kind in "iu":

@@ -86,7 +86,7 @@ def test_a_server_that_is_no_camera_is_asked_for_no_other_path(
 ) -> None:
     with camera(lambda connection, *_: connection.sendall(b"SSH-2.0-OpenSSH_9.2\r\n")) as place:
         found = examine(f"rtsp://{place}/live", capsys)
-    assert "does not answer in RTSP" in found.steps[1].detail
+    assert "did not answer in RTSP" in found.steps[1].detail
     assert "another port" in found.steps[1].next_step
     assert found.addresses == {}
 
@@ -110,7 +110,7 @@ def test_a_camera_names_its_streams_by_onvif(strict: bool) -> None:
         ),
     )
     assert refused is not None
-    assert "password is wrong" in refused.problem
+    assert "wrong user name or password" in refused.problem
 
 
 def test_the_page_of_a_camera_and_one_that_is_silent_have_advice_that_fits(

@@ -165,7 +165,7 @@ def test_a_file_cut_off_in_the_middle_gives_what_it_has_and_says_so(
     assert 5 < len(seen) < FRAMES
     assert seen == list(range(len(seen)))
     status = cameras.wait_state(name, "ended")
-    assert f"cut off: {len(seen)} of {FRAMES}" in (status.reason or "")
+    assert f"truncated: decoded {len(seen)} of {FRAMES}" in (status.reason or "")
 
 
 def test_damage_in_the_middle_is_counted_and_passed_over(
@@ -184,11 +184,19 @@ def test_damage_in_the_middle_is_counted_and_passed_over(
 @pytest.mark.parametrize(
     ("name", "content", "said"),
     [
-        ("garbage.mp4", np.random.default_rng(0).bytes(200_000), "not a video|no video|no picture"),
-        ("garbage.264", np.random.default_rng(0).bytes(200_000), "not a video|no picture"),
-        ("text.mp4", b"This is no video.\n" * 50, "not a video|no video|no picture"),
-        ("empty.mp4", b"", "not a video|no picture"),
-        ("list.m3u8", b"#EXTM3U\n#EXTINF:1,\nhttp://127.0.0.1:9/x.ts\n", "not a video|no video|:"),
+        (
+            "garbage.mp4",
+            np.random.default_rng(0).bytes(200_000),
+            "FFmpeg cannot read|no video|no frame",
+        ),
+        ("garbage.264", np.random.default_rng(0).bytes(200_000), "FFmpeg cannot read|no frame"),
+        ("text.mp4", b"This is no video.\n" * 50, "FFmpeg cannot read|no video|no frame"),
+        ("empty.mp4", b"", "FFmpeg cannot read|no frame"),
+        (
+            "list.m3u8",
+            b"#EXTM3U\n#EXTINF:1,\nhttp://127.0.0.1:9/x.ts\n",
+            "FFmpeg cannot read|no video|:",
+        ),
     ],
 )
 def test_what_is_no_video_is_refused_with_a_reason(
@@ -225,7 +233,7 @@ def test_an_image_bomb_is_refused_before_it_is_decoded(
         height=768,
         frames=2,
     )
-    with pytest.raises(CaptureError, match="1024x768 is over the limit of 500000"):
+    with pytest.raises(CaptureError, match="1024x768 frame is over the limit of 500000"):
         decode(f"{path}?max_pixels=500000")
 
 
@@ -306,7 +314,7 @@ def test_a_damaged_picture_and_those_built_on_it_are_left_out_and_counted(
     until = 15 if codec == "mjpeg" else 20
     assert [read_index(image) for image in images] == [*range(cut), *range(until, 30)]
     assert reader.damaged == until - cut - (not left)
-    assert "damaged pictures were left out" in reader.note
+    assert "damaged frames were skipped" in reader.note
 
 
 def with_a_cut_packet(whole: Path, cut: int, left: float, fill: bytes = b"") -> Path:
@@ -377,7 +385,7 @@ def test_a_recording_whose_time_jumps_by_an_hour_plays_on(
     times = cameras.read(name, visit=lambda frame: frame.properties.capture_mono_ns)
     assert len(times) == 20
     assert max(np.diff(times)) < 1800e9
-    assert "time stamps jumped" in (cameras.wait_state(name, "ended").reason or "")
+    assert "timestamps jumped" in (cameras.wait_state(name, "ended").reason or "")
 
 
 def test_a_film_that_was_shortened_is_not_called_damaged(

@@ -59,7 +59,7 @@ def test_a_password_opens_the_camera_and_a_wrong_one_is_said(
     camera_server.start(*options, *(["--digest"] if kind == "digest" else []))
     right = uri(camera_server, "shot?edge.interval=50ms", "admin:p%40ss%3Aword@")
     assert len(pictures(right, 4)) == 4
-    with pytest.raises(CameraRefusal, match="password is wrong") as refused:
+    with pytest.raises(CameraRefusal, match="wrong user name or password") as refused:
         pictures(uri(camera_server, "stream", "admin:wr0ng-word@"), 1)
     assert "wr0ng-word" not in str(refused.value)
 
@@ -115,13 +115,13 @@ def test_a_frozen_camera_is_stalled_then_reconnected(
 @pytest.mark.parametrize(
     ("path", "said"),
     [
-        ("bomb", "60000x60000 is over the limit"),
-        ("garbage", "30 pictures in a row were damaged"),
+        ("bomb", "60000x60000 frame is over the limit"),
+        ("garbage", "30 consecutive frames were damaged"),
         ("page", "'text/html'; expected JPEGs"),
         ("missing", "(404)"),
         ("huge-part", "silent for 1 s"),
         ("silence", "silent for 0.5 s"),
-        ("headers", "not an HTTP answer"),
+        ("headers", "invalid HTTP response"),
         ("drip", "silent for 0.5 s"),
         ("half", "silent for 1 s"),
     ],
@@ -142,7 +142,7 @@ def test_nothing_that_listens_and_no_such_host_are_said(
     assert "refused" in (cameras.wait_state(refused, "reconnecting").reason or "")
     for name in unknown:
         status = cameras.wait_state(name, "reconnecting")
-        assert "its host name is not known" in (status.reason or "")
+        assert "the host name is not known" in (status.reason or "")
         assert status.restarts == 0, "the worker lives on"
 
 
@@ -174,5 +174,5 @@ def test_a_certificate_that_nobody_vouches_for_is_refused_until_the_user_accepts
     camera_server.start("--certificate", str(pem))
     secure = f"https://127.0.0.1:{camera_server.port}/stream"
     refused = cameras.wait_state(cameras.add(secure), "reconnecting")
-    assert "edge.verify=0 accepts it" in (refused.reason or "")
+    assert "edge.verify=0 to accept it" in (refused.reason or "")
     assert cameras.read(cameras.add(f"{secure}?edge.verify=0"), count=3)

@@ -271,9 +271,9 @@ def test_a_right_password_opens_a_camera_that_asks_with(kind: str) -> None:
             len(pictures(f"http://j%C3%BCrgen:s3%3Acr%40t@{place}/a?b=c&edge.interval=10ms", 3))
             == 3
         )
-        with pytest.raises(CameraRefusal, match="password is wrong"):
+        with pytest.raises(CameraRefusal, match="wrong user name or password"):
             pictures(f"http://admin:n0t-it@{place}/", 1)
-        with pytest.raises(CameraRefusal, match="its URL has none"):
+        with pytest.raises(CameraRefusal, match="add a user name and password to the URL"):
             pictures(f"http://{place}/", 1)
 
 
@@ -323,7 +323,7 @@ def test_a_password_follows_a_redirect_to_another_port_and_to_no_other_host() ->
         with camera(redirect) as place:
             assert pictures(f"http://j%C3%BCrgen:s3%3Acr%40t@{place}/", 1)
             requests.clear()
-            with pytest.raises(CameraRefusal, match="go to http://localhost"):
+            with pytest.raises(CameraRefusal, match="redirected to http://localhost"):
                 pictures(f"http://j%C3%BCrgen:s3%3Acr%40t@{place}/away", 1)
     assert not any(b"uthorization" in request for request in requests)
 
@@ -360,5 +360,8 @@ def test_a_snapshot_that_fails_now_and_then_is_one_picture_less(mood: str) -> No
 
 
 def test_a_server_that_says_nothing_and_hangs_up_is_told() -> None:
-    with camera(lambda *_: None) as place, pytest.raises(CaptureError, match="hangs up"):
+    with (
+        camera(lambda *_: None) as place,
+        pytest.raises(CaptureError, match="ended the connection"),
+    ):
         pictures(f"http://{place}/", 1)

@@ -163,7 +163,7 @@ def test_what_the_server_refuses_or_ends_is_said_and_tried_again(
     address = f"rtsp://admin:s3cret-word@127.0.0.1:{rtsp.port}/"
     for path, said in (
         ("none.mp4", r"no such stream \(404\)"),
-        ("stream.mp4?edge.transport=udp", r"does not send over UDP \(461\)"),
+        ("stream.mp4?edge.transport=udp", r"does not support transport over UDP \(461\)"),
     ):
         with pytest.raises(CameraRefusal, match=said) as refused:
             FFmpegReader(parse_source(address + path))
@@ -196,12 +196,15 @@ def test_a_server_that_accepts_and_never_answers_is_said_to_be_silent(cameras: C
 @pytest.mark.parametrize(
     ("status", "said"),
     [
-        ("453 Not Enough Bandwidth", r"no room for another viewer \(453\)"),
-        ("455 Method Not Valid", "the camera says: 455 Method Not Valid"),
-        ("503 Service Unavailable", r"it is busy \(503\)"),
-        (f"401 Unauthorized\r\nWWW-Authenticate: {DIGEST}", "password is wrong"),
-        (f"401 Unauthorized\r\nWWW-Authenticate: {DIGEST}, algorithm=SHA-256", "password is wrong"),
-        ("401 Unauthorized", "password is wrong"),
+        ("453 Not Enough Bandwidth", r"client or bandwidth limit \(453\)"),
+        ("455 Method Not Valid", "the camera responded: 455 Method Not Valid"),
+        ("503 Service Unavailable", r"the camera is busy \(503\)"),
+        (f"401 Unauthorized\r\nWWW-Authenticate: {DIGEST}", "wrong user name or password"),
+        (
+            f"401 Unauthorized\r\nWWW-Authenticate: {DIGEST}, algorithm=SHA-256",
+            "wrong user name or password",
+        ),
+        ("401 Unauthorized", "wrong user name or password"),
     ],
 )
 def test_a_refusal_is_told_in_the_cameras_own_words(status: str, said: str) -> None:
@@ -256,7 +259,9 @@ def test_a_right_password_opens_a_camera_that_asks_with(
         url = f"rtsp://j%C3%BCrgen:s3%3Acr%40t@{first if moved else place}/stream.mp4?play_count=0"
         assert len(pictures(url, 5)) == 5
         if moved:
-            with pytest.raises(CameraRefusal, match=f"sends to rtsp://{place}.* without a login"):
+            with pytest.raises(
+                CameraRefusal, match=f"redirected to rtsp://{place}.* requires auth"
+            ):
                 pictures(url.replace("127.0.0.1", "localhost"), 1)
 
 

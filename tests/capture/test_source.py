@@ -59,7 +59,7 @@ def test_only_files_and_scenes_end_and_only_a_fast_pace_is_lossless() -> None:
     ("uri", "said"),
     [
         ("", "empty"),
-        ("ftp://host/x", "'ftp' is not known"),
+        ("ftp://host/x", "unknown scheme 'ftp'"),
         ("a.mp4?pase=fast", "'pase'; known: decode, fps, loop"),
         ("a.mp4?pace=quick", "expected real or fast"),
         ("a.mp4?loop=maybe", "expected 1 or 0"),
@@ -73,10 +73,10 @@ def test_only_files_and_scenes_end_and_only_a_fast_pace_is_lossless() -> None:
         ("gst:", "no pipeline"),
         ("synthetic:?width=10", "64 to 16384"),
         ("synthetic:?fps=nan", "from 0.01 to 1000"),
-        ("file://elsewhere/a.mp4", "lies on this machine"),
-        ("admin:s3cret@10.0.0.2/live", "begins with rtsp://"),
-        ("rtsp//admin:s3cret@10.0.0.2/live", "begins with rtsp://"),
-        ("rtsp;//admin:s3cret@10.0.0.2/live", "begins with rtsp://"),
+        ("file://elsewhere/a.mp4", "only local files"),
+        ("admin:s3cret@10.0.0.2/live", "address with rtsp://"),
+        ("rtsp//admin:s3cret@10.0.0.2/live", "address with rtsp://"),
+        ("rtsp;//admin:s3cret@10.0.0.2/live", "address with rtsp://"),
     ],
 )
 def test_a_mistake_is_named_with_what_was_expected(uri: str, said: str) -> None:

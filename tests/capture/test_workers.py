@@ -107,7 +107,7 @@ def test_a_file_that_kills_its_decoder_at_the_same_frame_is_given_up(
     status = cameras.wait_state(name, "ended")
     assert status.failed
     assert "SIGSEGV" in (status.reason or "")
-    assert "given up" in (status.reason or "")
+    assert "giving up" in (status.reason or "")
 
 
 def test_a_worker_that_hangs_is_killed_and_replaced(

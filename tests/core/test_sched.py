@@ -79,7 +79,7 @@ def test_a_deadline_that_can_never_be_kept_is_refused_with_the_one_that_can() ->
     sched = Scheduler()
     app, quick, slow = sched.add_app(), sched.add_model([5_000_000]), sched.add_model([20_000_000])
     sched.add_stream(app, slow, period_ns=0, deadline_ns=10**9)
-    with pytest.raises(AdmissionRefused, match=r"24 ms cannot be kept.* 25 ms") as refused:
+    with pytest.raises(AdmissionRefused, match=r"24 ms cannot be met.* 25 ms") as refused:
         sched.add_stream(app, quick, period_ns=0, deadline_ns=24_000_000)
     assert refused.value.needed_ns == 25_000_000
     sched.add_stream(app, quick, period_ns=0, deadline_ns=refused.value.needed_ns)
@@ -172,7 +172,7 @@ def test_a_device_gets_no_second_batch_before_the_first_is_done() -> None:
     for stream in streams:
         sched.submit(stream, stream, deadline_ns=100, now_ns=0)
     ready(sched, 0)
-    with pytest.raises(UsageError, match="device 0 still runs"):
+    with pytest.raises(UsageError, match="device 0 is still running"):
         sched.next(0, 1)
 
 

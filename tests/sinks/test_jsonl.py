@@ -85,7 +85,7 @@ def test_a_last_line_that_is_whole_but_not_ended_is_kept(tmp_path, write):
 def test_a_file_that_is_something_else_is_refused_and_left_alone(tmp_path):
     path = tmp_path / "thesis.txt"
     path.write_text("Years of work")
-    with pytest.raises(SinkError, match="not a file of JSON lines"):
+    with pytest.raises(SinkError, match="not a JSON lines file"):
         JsonLinesSink(path).start()
     assert path.read_text() == "Years of work"
 

@@ -168,7 +168,7 @@ def test_a_file_that_is_no_database_is_set_aside_and_said_so(tmp_path, eventuall
 
 def test_a_folder_that_cannot_be_made_is_an_error_at_once(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(SinkError, match="state folder"):
+    with pytest.raises(SinkError, match="state directory"):
         DiskOutbox(tmp_path / "file" / "box.sqlite", LIMITS)
 
 
