@@ -1,4 +1,4 @@
-"""Decides where a group of frames runs: on this node, at a peer, or nowhere. Does no I/O."""
+"""Load-balancing policy: runs a frame group locally, offloads it or drops it. Does no I/O."""
 
 from edgesdk.balance.balancer import Balancer
 from edgesdk.balance.interface import (

@@ -1,7 +1,7 @@
-"""Accepts or refuses the frame groups that peers offer.
+"""Admission control: accepts or rejects the frame groups that peers offer.
 
-An offer must fit by the scheduler's exact insertion test, once its data can have arrived, and leave
-the time free that :mod:`edgesdk.balance.router_candidates` keeps.
+An offer must pass the scheduler's exact insertion test, starting from the earliest arrival of its
+data, and must not use the time reserved by :mod:`edgesdk.balance.router_candidates`.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ if TYPE_CHECKING:
 
 
 _SENDERS_LIMITED = 1024
-"""Senders with a lowered limit that are remembered."""
+"""The maximum number of senders for which a lowered limit is stored."""
 _TRUSTED = 8
-"""Reservations at a time. A peer whose limit is lower has wasted many, and its offers keep no time
-on the interface: offers alone must not close the way to this node."""
+"""A number of concurrent reservations. A peer with a lower limit has wasted many, so its offers
+reserve no receive bandwidth: offers alone must not be able to block this node's link.
+"""
 
 
 class AdmissionDecision(NamedTuple):
-    """Answers an offer; the fields are those of :class:`~edgesdk.balance.messages.OfferReply`."""
+    """The response to an offer, with fields as in :class:`~edgesdk.balance.messages.OfferReply`."""
 
     verdict: int
     ends_ns: int = 0
@@ -37,7 +38,7 @@ class AdmissionDecision(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class PeerReservation:
-    """Holds a reservation that a peer was given, until its data arrive or it expires."""
+    """A reservation granted to a peer, held until its data arrives or it expires."""
 
     sender: int
     offer: Offer
@@ -48,10 +49,10 @@ class PeerReservation:
 
 
 class AdmissionControl:
-    """Accepts or refuses the offers of peers, and keeps the reservations that they were given.
+    """Accepts or rejects the offers of peers, and tracks the granted reservations.
 
-    Every acceptance is a reservation that expires. Its token is good once, for the peer it was
-    given to.
+    Every acceptance creates a reservation that expires. Its token can be used once, and only by the
+    peer that received it.
     """
 
     def __init__(self, context: BalancerContext, local_execution: LocalExecution) -> None:
@@ -64,7 +65,7 @@ class AdmissionControl:
         self.accepted = self.refused = self.claimed = 0
 
     def decide(self, sender: int, offer: Offer, now_ns: int) -> AdmissionDecision:
-        """Answers *offer*; where it is accepted, the time is reserved from now on."""
+        """Decides on *offer*, and reserves the time if it is accepted."""
         decision = self._decide(sender, offer, now_ns)
         if decision.verdict == ACCEPT:
             self.accepted += 1
@@ -116,7 +117,7 @@ class AdmissionControl:
         return AdmissionDecision(ACCEPT, max(0, deadline - now_ns), cost, token, wait)
 
     def claim(self, sender: int, token: bytes, now_ns: int) -> Reservation | None:
-        """Returns the reservation that *sender* was given with *token*; None if it is not valid."""
+        """Returns the reservation granted to *sender* with *token*, or None if it is not valid."""
         granted = self._by_token.get(token)
         if granted is None or granted.sender != sender or granted.until_ns < now_ns:
             return None
@@ -129,12 +130,12 @@ class AdmissionControl:
         return granted.reservation
 
     def has_reservation(self, sender: int, token: bytes) -> bool:
-        """Tells whether :meth:`claim` could succeed. Thread-safe: it reads one table once."""
+        """Returns whether :meth:`claim` could succeed. Thread-safe: it is a single dict lookup."""
         granted = self._by_token.get(token)
         return granted is not None and granted.sender == sender
 
     def cancel(self, sender: int, number: int) -> None:
-        """Releases the reservation of offer *number*, which *sender* does not need."""
+        """Releases the reservation for offer *number*, which *sender* no longer needs."""
         granted = self._granted.get((sender, number))
         if granted is not None:
             self._release(granted)
@@ -149,10 +150,10 @@ class AdmissionControl:
             self._release(granted)
 
     def _adjust_limit(self, sender: int, now_ns: int, *, kept: bool) -> None:
-        """Changes how many reservations *sender* may have at a time.
+        """Adjusts the number of concurrent reservations that *sender* may hold.
 
-        The limit is halved for each that it neither used nor gave back, so that no peer can keep
-        this node from its own frames.
+        The limit is halved for each reservation that is neither used nor cancelled, so that no peer
+        can starve this node's own frames.
         """
         self._context.congestion.record_arrival(sender, now_ns, kept=kept)
         most = self._context.settings.reservations_a_peer

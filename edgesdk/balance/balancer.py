@@ -1,8 +1,8 @@
-"""Joins the parts of the policy into one object a node.
+"""The load balancer of one node, which combines the components of the policy.
 
-A node of a cluster and the simulator drive this same class. It has no clock, socket or thread:
-every call takes the caller's monotonic ``now_ns``. After every call the caller carries out what
-:meth:`Balancer.take_actions` returns and looks at :attr:`Balancer.next_timer_ns`. Not thread-safe.
+Real nodes and the simulator use this same class. It has no clock, socket or thread: every call
+takes the caller's monotonic ``now_ns``. After each call, the caller executes the actions from
+:meth:`Balancer.take_actions` and checks :attr:`Balancer.next_timer_ns`. Not thread-safe.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 
 _JUST_NOW_NS = 3 * SECOND
 _STALL_NS = 20 * MS
-"""Timers that run so late show that this node was held up."""
+"""A timer that fires this late indicates that this node stalled."""
 
 
 class Balancer:
-    """Routes the frame groups of one node, and answers the offers of its peers."""
+    """Routes one node's frame groups and responds to the offers of its peers."""
 
     def __init__(
         self,
@@ -56,17 +56,17 @@ class Balancer:
         local: LocalScheduler,
         rng: random.Random,
     ) -> None:
-        """Creates the balancer of *node*, the u32 in its certificate, at *site*, a u16.
+        """Creates the balancer for *node* (the u32 in its certificate) at *site* (a u16).
 
-        Nodes of one *service_class*, 0 to 255, are presumed to be equally fast until they say
-        otherwise. *rng* also draws the tokens that peers must present with their data: a node
-        passes :class:`random.SystemRandom`, the simulator a seeded generator.
+        Nodes with the same *service_class* (0 to 255) are assumed to be equally fast until they
+        report otherwise. *rng* also generates the tokens that peers must present with their data,
+        so a real node passes :class:`random.SystemRandom` and the simulator a seeded generator.
         """
         self._context = context = BalancerContext(
             settings, node=node, site=site, service_class=service_class, local=local, rng=rng
         )
         self.pressure: Pressure | None = None
-        """What peers are told of this node's ladders; None without any."""
+        """The state of this node's ladders, as sent to peers. None if it has no ladders."""
         self._incarnation = context.rng.getrandbits(16)
         self._sequence = 0
         self._membership = membership = Membership(context, self._digest)
@@ -79,19 +79,18 @@ class Balancer:
         self._started = False
 
     def add_peer(self, number: int, *, site: int, now_ns: int, address: bytes = b"") -> None:
-        """Records that node *number* is reachable, maybe again after a silence, and that the
-        transport has authenticated it.
+        """Records that node *number* is authenticated and reachable, possibly after an outage.
 
-        *site* is a u16; peers may be told *address*, whose form is the caller's own.
+        *site* is a u16. *address* is opaque to the balancer and may be forwarded to peers.
         """
         self._start(now_ns)
         if number != self._context.node:
             self._membership.add(number, site, address, now_ns)
 
     def remove_peer(self, number: int, now_ns: int) -> None:
-        """Forgets node *number*, which is unreachable or was removed from the cluster.
+        """Removes node *number*, which is unreachable or was removed from the cluster.
 
-        The groups that it had of this node are routed again at once.
+        The groups that were offloaded to it are rerouted immediately.
         """
         peer = self._membership.remove(number, now_ns)
         if peer is not None:
@@ -99,16 +98,15 @@ class Balancer:
             self._router.remove_peer(peer, now_ns)
 
     def peers(self) -> Mapping[int, PeerRecord]:
-        """Returns every reachable node by number: the live table, to be read under the caller's
-        lock."""
+        """Returns the reachable nodes by number. Read this live table under the caller's lock."""
         return self._membership.members
 
     def watched_peers(self) -> Mapping[int, PeerRecord]:
-        """Returns those of :meth:`peers` whose state this node follows; only they get offers."""
+        """Returns the :meth:`peers` whose state this node tracks. Only they receive offers."""
         return self._membership.watched
 
     def pressures(self, now_ns: int) -> list[Pressure]:
-        """Returns how the nodes fare that this one follows, by those that told it just now."""
+        """Returns the load pressure of the watched peers that have reported it recently."""
         oldest = now_ns - _JUST_NOW_NS
         return [
             peer.digest.pressure._replace(busy=peer.digest.utilisation)
@@ -119,8 +117,8 @@ class Balancer:
     def route(self, group: FrameGroup, now_ns: int) -> None:
         """Decides where *group* runs.
 
-        Ends in one :class:`RunLocally` or :class:`DropGroup`, or in a :class:`SendGroup` and then a
-        call of :meth:`group_finished` or :meth:`group_failed`.
+        The result is one :class:`RunLocally` or :class:`DropGroup` action, or a :class:`SendGroup`
+        after which the caller calls :meth:`group_finished` or :meth:`group_failed`.
         """
         self._start(now_ns)
         self._membership.require_model(key_of(group.model), now_ns)
@@ -128,10 +126,10 @@ class Balancer:
         self._broadcast.demand_changed(now_ns)
 
     def group_finished(self, group_id: int, now_ns: int, *, wire_ns: int | None) -> None:
-        """Records that the results of a group came back from a peer.
+        """Records that a peer returned the results of a group.
 
-        *wire_ns* is the time that its data and its results spent between the nodes, queues
-        included; None if nobody measured it.
+        *wire_ns* is the transfer time of the data and the results, including queueing, or None if
+        it was not measured.
         """
         self._router.in_flight.group_finished(group_id, now_ns, wire_ns)
 
@@ -139,15 +137,15 @@ class Balancer:
         self._router.in_flight.group_failed(group_id, now_ns)
 
     def models_changed(self, now_ns: int) -> None:
-        """Tells this node's watchers that a model was loaded or unloaded."""
+        """Notifies this node's watchers that a model was loaded or unloaded."""
         if self._started:
             self._broadcast.models_changed(now_ns)
 
     def receive(self, sender: int, data: bytes, now_ns: int) -> None:
-        """Acts on a message of *sender*, which the transport has authenticated.
+        """Handles a message from *sender*, which the transport has authenticated.
 
-        Messages of nodes that :meth:`add_peer` was not told of are ignored. Raises MessageError if
-        *data* is no valid message; nothing was changed then.
+        Messages from nodes that were not passed to :meth:`add_peer` are ignored. Raises
+        MessageError, without changing any state, if *data* is not a valid message.
         """
         message = unpack(data)
         peer = self._membership.members.get(sender)
@@ -158,7 +156,7 @@ class Balancer:
             digest = self._digest(now_ns, KEYS_IN_REPLY)
             reply = OfferReply(message.number, verdict, ends, cost, token, digest, wait)
             if digest.complete:
-                peer.told_ns = now_ns  # its next digest can wait
+                peer.told_ns = now_ns  # the reply carries the digest, so the next one can wait
             self._context.send_message(sender, reply.pack(), now_ns)
         elif isinstance(message, OfferReply):
             self._membership.update_digest(peer, message.digest, now_ns)
@@ -175,19 +173,19 @@ class Balancer:
             self._membership.on_exchange(peer, message, now_ns)
 
     def claim(self, sender: int, token: bytes, now_ns: int) -> Reservation | None:
-        """Returns the reservation that *sender* was given *token* for, once.
+        """Returns the reservation for which *sender* was given *token*. A token is valid once.
 
-        The caller claims it in the scheduler with the data that have arrived. None if the token is
-        unknown, expired, used, or was given to another node.
+        The caller then claims the reservation in the scheduler with the received data. Returns None
+        if the token is unknown, expired, already used, or belongs to another node.
         """
         return self._admission.claim(sender, token, now_ns)
 
     def has_reservation(self, sender: int, token: bytes) -> bool:
-        """Tells whether :meth:`claim` could succeed. Thread-safe, without the caller's lock."""
+        """Returns whether :meth:`claim` could succeed. Safe to call without the caller's lock."""
         return self._admission.has_reservation(sender, token)
 
     def run_timers(self, now_ns: int) -> None:
-        """Runs the timers that are due; late ones count as a stall of this node."""
+        """Runs the timers that are due. Late timers count as a stall of this node."""
         due = self.next_timer_ns
         if due is not None and now_ns - due > _STALL_NS:
             self.report_stall()
@@ -195,27 +193,27 @@ class Balancer:
 
     @property
     def next_timer_ns(self) -> int | None:
-        """Returns when to call :meth:`run_timers` next; None if only an event can change
-        anything."""
+        """When to call :meth:`run_timers` next, or None if no timer is pending."""
         return self._context.next_timer_ns
 
     def report_stall(self) -> None:
-        """Records that this node itself was held up.
+        """Records that this node stalled.
 
-        Peers that seem silent or late are given the same time once more before they are avoided.
+        The timeouts of peers that appear silent or late are extended once before they are avoided.
         """
         self._context.stalls += 1
 
     def take_actions(self) -> list[Action]:
-        """Returns what the caller has to do now, in this order. Each action is returned once."""
+        """Returns the pending actions in execution order. Each action is returned once."""
         taken, self._context.actions = self._context.actions, []
         return taken
 
     def counters(self) -> dict[str, int]:
-        """Returns counts since the start.
+        """Returns cumulative counters.
 
-        Own groups: ``kept`` on this node, ``delivered`` to peers, of these ``served`` and
-        ``overdue``. Offers of peers: ``accepted``, ``refused``, and ``claimed`` by their data.
+        This node's groups are ``kept`` locally or ``delivered`` to peers, where they are ``served``
+        or become ``overdue``. Offers from peers are ``accepted`` or ``refused``, and ``claimed``
+        when their data arrives.
         """
         in_flight, admission = self._router.in_flight, self._admission
         return {

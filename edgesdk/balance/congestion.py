@@ -1,7 +1,7 @@
-"""Limits what this node sends to peers, and predicts when data of peers arrive.
+"""Congestion control: limits the data sent to peers and predicts when their data will arrive.
 
-This node knows every byte that waits in its own interface. A delivery therefore counts as delayed
-only by what its own queue does not explain.
+The size of the local send queue is known, so a delivery counts as delayed only by the time that
+local queueing does not explain.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class LinkClass:
         self.window = window
         self.in_flight = 0
         self.offered = 0
-        """Groups that are being offered and count as in flight while weights are to be kept."""
+        """Groups with pending offers, which count as in flight while weights are enforced."""
         self.excess_ns = 0
-        """Moving average of the time that deliveries took beyond what was expected."""
+        """Moving average of the delivery time in excess of the expected time."""
         self.learnt_ns = -_RECENT_NS
         self.next_ns = 0
         """When a window below 1 lets the next group pass."""
@@ -45,7 +45,7 @@ class LinkClass:
         """When different peers were last overdue soon after each other."""
 
     def is_slow(self, now_ns: int) -> bool:
-        """Tells whether several peers were overdue lately: then the link is slow, not a peer."""
+        """Returns whether several peers were recently overdue, which indicates a slow link."""
         return now_ns - self.slow_ns < _SLOW_NS
 
 
@@ -68,13 +68,13 @@ class CongestionControl:
         return max(0, self.busy_ns - now_ns)
 
     def is_full(self, now_ns: int) -> bool:
-        """Tells whether a further group has to wait in the :class:`SendQueue`."""
+        """Returns whether another group would have to wait in the :class:`SendQueue`."""
         return self.busy_ns - now_ns + self.pending_ns > self._settings.queue_ns
 
     def is_open(self, link: int, now_ns: int) -> bool:
-        """Tells whether the window of class *link* has room.
+        """Returns whether the window of the class *link* has space.
 
-        A window below 1 lets one group pass in a certain time.
+        A window below 1 admits one group per interval.
         """
         at = self.classes[link]
         if at.window >= 1.0:
@@ -95,13 +95,12 @@ class CongestionControl:
             self._arrived_share *= 0.8
 
     def is_constrained(self, now_ns: int, below: float = 1.0) -> bool:
-        """Tells whether the network hardly lets this node offload.
+        """Returns whether the network prevents most offloading.
 
-        That is so while every class of links that it used lately has a window under *below*, or
-        most data of peers came too late. Groups that do not run here then run nowhere, so the node
-        keeps no headroom and loads no models for others. In radio cells of 16 nodes at 50 Mb/s
-        goodput was up to 5 points below that of nodes without a cluster; with this rule it is 1 to
-        11 points above.
+        This is the case while every recently used link class has a window under *below*, or most
+        data from peers arrived late. The node then keeps no headroom and loads no models for peers.
+        In radio cells of 16 nodes at 50 Mb/s, goodput was up to 5 points below that of standalone
+        nodes without this rule, and is 1 to 11 points above with it.
         """
         if self._arrived_share < _ARRIVED_LEAST and now_ns - self._missed_ns < _RECENT_NS:
             return True
@@ -158,16 +157,17 @@ class CongestionControl:
         now_ns: int,
         presumed: bool = False,
     ) -> None:
-        """Records that a delivery ended, and moves the window.
+        """Records the end of a delivery and adjusts the window.
 
-        *excess_ns* is the time beyond what was expected, None if nobody measured it; up to
-        *allowed_ns* the link is not congested. *presumed*: no results came that would show it.
+        *excess_ns* is the time beyond the expected time, or None if not measured. Up to
+        *allowed_ns* does not count as congestion. *presumed* is true if no results arrived to
+        confirm it.
         """
         at = self.classes[link]
         at.in_flight = max(0, at.in_flight - 1)
         settings = self._settings
         if excess_ns is None:
-            # Nobody measured it: the window must not stay shut for ever.
+            # Without a measurement, the window must still reopen eventually.
             at.window = max(at.window, min(1.0, at.window + settings.grow / 4))
             return
         at.learnt_ns = now_ns

@@ -1,4 +1,4 @@
-"""Holds what the parts of one balancer share: settings, timers, links, costs, local demand."""
+"""State shared by the components of a balancer: settings, timers, links, costs, local demand."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ class DecayingRate:
         return self._remaining(now_ns) * (SECOND / _MEMORY_NS)
 
     def recent_per_second(self, now_ns: int) -> float:
-        """Returns the amount a second of what has only begun.
+        """Returns the rate per second, corrected for a recent start.
 
-        :meth:`per_second` is too low until the memory has filled; this divides by the share that is
-        filled, as Adam corrects its averages (Kingma and Ba, 2015).
+        :meth:`per_second` is biased low until the average has warmed up. This applies the bias
+        correction of Adam (Kingma and Ba, 2015).
         """
         age = max(SECOND, now_ns - self._since_ns)
         return self.per_second(now_ns) / (1.0 - math.exp(-age / _MEMORY_NS))
@@ -75,14 +75,18 @@ class Demand:
         return 1.0 - missed.per_second(now_ns) / (ended.per_second(now_ns) + 0.1)
 
     def missed_rates(self, now_ns: int) -> list[tuple[int, float]]:
-        """Returns (model, frames missed a second) for each model that is missed; users' operators
-        can be loaded nowhere, so they never are."""
+        """Returns (model, unserved frames per second) for each model with unmet demand.
+
+        Custom operators are excluded, because peers cannot load them.
+        """
         rates = ((m, missed.recent_per_second(now_ns)) for m, (_, missed) in self._models.items())
         return [(m, rate) for m, rate in rates if rate > 0.05 and m not in self._local.installed()]
 
     def worst_served(self, now_ns: int) -> tuple[int, float, float]:
-        """Returns (model, frames missed a second, share served) of the model that is served worst;
-        (0, 0.0, 1.0) if none is missed."""
+        """Returns (model, unserved frames per second, fraction served) for the worst-served model.
+
+        Returns (0, 0.0, 1.0) if there is no unmet demand.
+        """
         worst = (0, 0.0, 1.0)
         for model, rate in self.missed_rates(now_ns):
             share = self.served_share(model, now_ns)
@@ -95,9 +99,9 @@ _COSTS_MAX = 4096
 
 
 class PeerCosts:
-    """Estimates what a group would cost at a peer, from the replies of nodes of its class.
+    """Estimates a group's cost on a peer from the replies of nodes in its service class.
 
-    Unknown costs are 0: asking is what teaches them.
+    Unknown costs are 0, so that an offer is sent and reveals them.
     """
 
     def __init__(self) -> None:
@@ -132,13 +136,13 @@ class PeerCosts:
         for other in range(1, 33):
             cost = of_class.get((model, other))
             if cost is not None:
-                # A fifth of a single item is start-up, the middle of what devices show.
+                # Assume a fixed overhead of 20 % of one item, which is typical of measured devices.
                 return int(cost * (0.2 + 0.8 * items) / (0.2 + 0.8 * other))
         return 0
 
 
 class BalancerContext:
-    """Holds what all parts of one balancer use."""
+    """The state shared by all components of one balancer."""
 
     def __init__(
         self,
@@ -159,7 +163,7 @@ class BalancerContext:
         self.stalls = 0
         """How often this node itself was held up."""
         self.use: dict[int, DecayingRate] = {}
-        """Seconds of work a second that each model has here, by its key."""
+        """Local load per model key, in seconds of work per second."""
         self._sent = DecayingRate()
         self._timers: list[tuple[int, int, Callable[[Any, int], object], Any]] = []
         self._serial = 0
@@ -167,7 +171,7 @@ class BalancerContext:
     def at(self, when_ns: int, callback: Callable[[Any, int], object], what: Any = None) -> None:
         """Schedules ``callback(what, now_ns)`` for *when_ns*.
 
-        There is no way to cancel: a callback checks for itself whether it is still wanted.
+        Timers cannot be cancelled, so a callback must check whether it still applies.
         """
         self._serial += 1
         heapq.heappush(self._timers, (when_ns, self._serial, callback, what))

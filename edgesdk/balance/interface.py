@@ -1,4 +1,4 @@
-"""Defines what a balancer and its caller exchange: groups, the node's scheduler, actions."""
+"""Types exchanged between a balancer and its caller: frame groups, the scheduler, actions."""
 
 from __future__ import annotations
 
@@ -112,8 +112,7 @@ def key_of(model: int) -> int:
 
 @dataclass(slots=True)
 class RunLocally:
-    """Tells the caller to claim *reservation* in the scheduler for *group*, which the balancer has
-    now forgotten."""
+    """Action: claim *reservation* in the scheduler for *group*. The balancer is done with it."""
 
     group: FrameGroup
     reservation: Reservation
@@ -121,7 +120,7 @@ class RunLocally:
 
 @dataclass(slots=True)
 class SendMessage:
-    """Tells the caller to send *data* to *peer* as one message; it may be lost."""
+    """Action: send *data* to *peer* as one message, which may be lost."""
 
     peer: int
     data: bytes
@@ -129,7 +128,7 @@ class SendMessage:
 
 @dataclass(slots=True)
 class SendGroup:
-    """Tells the caller to send the data of *group* to *peer* with *token*.
+    """Action: send the data of *group* to *peer* with *token*.
 
     Then call :meth:`Balancer.group_finished` or :meth:`Balancer.group_failed`.
     """
@@ -145,8 +144,7 @@ class SendGroup:
 
 @dataclass(slots=True)
 class CancelGroup:
-    """Tells the caller to stop sending *group* to *peer*, or waiting for it; results that still
-    come are duplicates."""
+    """Action: stop sending *group* to *peer* or waiting for it. Later results are duplicates."""
 
     group: FrameGroup
     peer: int
@@ -154,8 +152,7 @@ class CancelGroup:
 
 @dataclass(slots=True)
 class DropGroup:
-    """Tells the caller to record *group* as dropped for *reason*: ``deadline``, nobody could finish
-    it in time."""
+    """Action: record *group* as dropped. *reason* is ``deadline``: no node could meet it."""
 
     group: FrameGroup
     reason: str
@@ -163,24 +160,21 @@ class DropGroup:
 
 @dataclass(slots=True)
 class LoadModel:
-    """Tells the caller to load *model* as soon as that delays no group; peers learn of it by
-    ``ready_ns``."""
+    """Action: load *model* when that delays no group. Peers are informed through ``ready_ns``."""
 
     model: int
 
 
 @dataclass(slots=True)
 class EvictModel:
-    """Tells the caller to unload *model*; comes directly before the :class:`LoadModel` that needs
-    its slot."""
+    """Action: unload *model*. It directly precedes the :class:`LoadModel` that needs its slot."""
 
     model: int
 
 
 @dataclass(slots=True)
 class ConnectPeer:
-    """Tells the caller to connect to node *number* at *address*, which a peer named, in the
-    caller's own form."""
+    """Action: connect to node *number* at *address*, an opaque address received from a peer."""
 
     number: int
     address: bytes

@@ -1,9 +1,9 @@
-"""Decides how exact results are while not all of them can be had in time.
+"""Graceful degradation: trades accuracy for throughput under overload.
 
-Each stream of frames has a ladder: ways to compute its results, from the best to the cheapest, each
-with the accuracy that was measured for it. Nodes tell each other what share of their frames is lost
-and what accuracy they pay for accelerator time; all of them act by the mean, so that the cheapest
-loss of accuracy in the cluster is taken first, wherever its camera is.
+Each stream has a ladder: its inference configurations from the most accurate to the cheapest, each
+with a measured accuracy. Nodes exchange their frame loss ratio and the accuracy that they give up
+per unit of accelerator time. All nodes act on the mean, so the cluster first degrades the stream
+that loses the least accuracy, whichever node it is on.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ _CALM = 0.02
 _FULL = 0.9
 """Utilisation above which there is no time for more exact results."""
 _FITS = 0.95
-"""Utilisation that more exact results may lead to, as far as can be told."""
+"""The highest predicted utilisation at which a more accurate rung is chosen."""
 _PATIENCE_NS = 2 * SECOND
 """So long it has to be calm before results become more exact again."""
 _RISE, _FALL = 5.0, 1.5
-"""How fast the price follows what is lost, and what is idle."""
+"""How fast the price reacts to lost frames and to idle capacity."""
 _FALL_MOST = 0.2
 _ALIKE = 0.2
 """Part of the way to the mean price of all nodes that a node goes in a period."""
 _MEMORY = 0.5
-"""What counts of the period before."""
+"""The weight of the previous period."""
 
 
 class Rung(NamedTuple):
-    """Describes one way to compute a stream's results.
+    """One inference configuration of a stream.
 
-    *accuracy*: the share that it finds of what the best way finds. *work_ns*: the accelerator's
-    time for a frame, those included that it leaves out.
+    *accuracy* is the fraction of the best configuration's detections that it finds. *work_ns* is
+    the accelerator time per frame, averaged over all frames, including skipped ones.
     """
 
     accuracy: float
@@ -49,8 +49,11 @@ class Rung(NamedTuple):
 
 
 class Pressure(NamedTuple):
-    """Says how a node fares: the share of its frames that is *lost*, the *price* that it pays for a
-    second of an accelerator, in accuracy, and how *busy* its own accelerator is, 0 to 1."""
+    """A node's load: the fraction of frames *lost*, its *price* and how *busy* it is.
+
+    *price* is the accuracy given up per second of accelerator time. *busy* is the utilisation of
+    its accelerator, 0 to 1.
+    """
 
     lost: float = 0.0
     price: float = 0.0
@@ -84,7 +87,7 @@ class LadderPolicy:
 
     def __init__(self, rng: random.Random) -> None:
         self.pressure = Pressure()
-        """What other nodes have to know of this one."""
+        """The state to send to other nodes."""
         self._rng = rng
         self._streams: dict[Hashable, _Stream] = {}
         self._frames = self._lost = 0.0
@@ -111,8 +114,7 @@ class LadderPolicy:
         return self._streams[key].rung
 
     def update(self, peers: Iterable[Pressure], busy: float, now_ns: int) -> None:
-        """Chooses all rungs anew, by what was recorded since the last time, how *busy* this node's
-        accelerator is, and how *peers* fare."""
+        """Selects all rungs from the latest period, the local utilisation *busy*, and *peers*."""
         own = self._lost / self._frames if self._frames else 0.0
         self._frames *= _MEMORY
         self._lost *= _MEMORY
@@ -123,11 +125,11 @@ class LadderPolicy:
             self._calm_ns = now_ns
         least, most = self._step_prices()
         if lost > (_LOST if price >= least else _BEGIN):
-            # What is beyond all steps frees nothing, and would have to come down again.
+            # A price above all steps frees no more capacity and would only take longer to fall.
             price = max(price, min(max(price, least) * math.exp(_RISE * lost), most))
         elif now_ns - self._calm_ns > _PATIENCE_NS:
             lower = price * math.exp(-min(_FALL_MOST, _FALL * max(0.0, _FULL - load)))
-            # What would not fit is not tried: that would lose frames each time.
+            # Do not try a rung that would not fit, because each attempt would lose frames.
             if load * self._work_ns(lower) <= _FITS * self._work_ns(self.pressure.price):
                 price = lower
             else:
@@ -137,7 +139,7 @@ class LadderPolicy:
             stream.rung = stream.rung_at(price)
 
     def _work_ns(self, price: float) -> float:
-        """Returns what a frame of each stream takes together at *price*."""
+        """Returns the total cost of one frame of each stream at *price*."""
         return sum(s.rungs[s.rung_at(price)].work_ns for s in self._streams.values())
 
     def _step_prices(self) -> tuple[float, float]:
@@ -147,8 +149,7 @@ class LadderPolicy:
 
 
 def _steps(rungs: Sequence[Rung], floor: float, weight: float) -> list[_Step]:
-    """Returns the steps down from the best rung, the cheapest first; what costs more accuracy than
-    another way to free as much is left out."""
+    """Returns the steps down from the best rung, cheapest first, omitting dominated rungs."""
     found: list[_Step] = []
     at = 0
     while True:

@@ -1,8 +1,8 @@
-"""Keeps track of the other nodes: which are watched, what they last told, how reliable they are.
+"""Cluster membership: the watched peers, their latest digests and their reliability.
 
-A node watches 24 peers, however large the cluster is: with 6 it serves 6 % fewer frames, and with
-96 what it knows of them is only older. The view is uniform, holds several holders of each model
-that this node needs, and is refreshed by exchanging random members with random peers (Cyclon;
+A node watches 24 peers regardless of cluster size. With 6 it serves 6 % fewer frames, and with 96
+their state is only more stale. The view is a uniform sample that includes several holders of each
+model that the node needs. It is refreshed by exchanging random entries with random peers (Cyclon;
 Voulgaris, Gavidia, van Steen 2005).
 """
 
@@ -67,7 +67,7 @@ class Membership:
         heard = self._known_addresses.pop(number, None)
         if heard is not None:
             peer.keys = heard.keys
-        # Places for both kinds are kept until it is known who else is there (_fill_view).
+        # Reserve entries for both kinds until the other nodes are known (_fill_view).
         here = round(settings.same_site * settings.view)
         room = here if link == SAME_SITE else settings.view - here
         if sum(1 for p in self.watched.values() if p.link == link) < room:
@@ -121,7 +121,8 @@ class Membership:
         self.watchers.pop(peer.number, None)
         if peer.number in self.watched:
             peer.declined_ns = now_ns
-            # Its answers tell its state too: a rare model's only holders have many watchers.
+            # Its replies also carry its state, and the few holders of a rare model have many
+            # watchers.
             if not self._is_needed(peer):
                 self._unwatch(peer)
                 self._fill_view(now_ns)
@@ -143,7 +144,7 @@ class Membership:
         self._fill_view(now_ns)
 
     def _gossip(self, _: object, now_ns: int) -> None:
-        """Sends a digest to each watcher, unless a reply has just told it the same."""
+        """Sends a digest to each watcher that did not just receive one in a reply."""
         context, period = self._context, self._context.settings.period_ns
         context.at(now_ns + int(period * (0.9 + 0.2 * context.rng.random())), self._gossip)
         for peer in list(self.watchers.values()):
@@ -239,7 +240,7 @@ class Membership:
                 return
 
     def _members_to_name(self, wanted: tuple[int, ...], asker: int) -> tuple[MemberInfo, ...]:
-        """Returns nodes to name to *asker*: holders of what is wanted first, then random ones."""
+        """Returns the nodes to list for *asker*: holders of the wanted models, then random ones."""
         known = [p for p in self.watched.values() if p.number != asker]
         self._context.rng.shuffle(known)
         if wanted:
@@ -272,16 +273,15 @@ _LOOK_NS = SECOND // 4
 _LEAST_RATE = 1.0
 _LEAST_SHARE = 0.8
 _GROWN = 2.0
-"""A need is told again once it is so many times as large as when it was told last."""
+"""Unmet demand is announced again once it has grown by this factor."""
 
 
 class DigestBroadcast:
-    """Sends digests out of turn when this node's models or needs have changed.
+    """Sends unscheduled digests when this node's models or demand change.
 
-    Digests come every eight seconds. A model that was just loaded serves nobody until it is known,
-    and a camera that just began to miss a model waits for nodes that do not know of it. At most one
-    broadcast goes out in ``settings.broadcast_ns``, and none about needs once half of the control
-    budget is used.
+    Regular digests are sent every eight seconds, which would leave a newly loaded model unused and
+    new demand unserved for that long. At most one broadcast is sent per ``settings.broadcast_ns``,
+    and none about demand once half of the control traffic budget is used.
     """
 
     def __init__(self, context: BalancerContext, membership: Membership) -> None:
@@ -302,7 +302,7 @@ class DigestBroadcast:
             self._context.at(due, self._tell)
 
     def demand_changed(self, now_ns: int) -> None:
-        """Tells if a model is now missed much more than the watchers know."""
+        """Broadcasts if a model's unmet demand is much higher than last announced."""
         if now_ns < self._look_ns:
             return
         self._look_ns = now_ns + _LOOK_NS

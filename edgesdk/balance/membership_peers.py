@@ -1,4 +1,4 @@
-"""Keeps what is known of a single peer: its last digest, round trips, and reliability."""
+"""Per-peer state: the latest digest, round-trip times and reliability."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _IDLE = 1.02
 
 @dataclass(eq=False, slots=True)
 class PeerRecord:
-    """Holds what is known of one peer: its last digest, its round trip, its reliability."""
+    """The state of one peer: its latest digest, round-trip time and reliability."""
 
     number: int
     site: int
@@ -43,21 +43,23 @@ class PeerRecord:
     debited_ns: int = 0
     # By how it dealt with groups.
     avoid_until_ns: int = NEVER_NS  # not asked before this instant
-    reliability: float = 1.0  # share of accepted groups that it finished lately; halved by failures
+    # Recent fraction of accepted groups that it finished; halved by failures.
+    reliability: float = 1.0
     broke_ns: int = NEVER_NS
     costs: dict[tuple[int, int], int] = field(default_factory=dict)  # (model, frames) -> ns
-    missing_variants: dict[int, int] = field(default_factory=dict)  # model -> what it does not have
+    # Model -> the variant that it lacks.
+    missing_variants: dict[int, int] = field(default_factory=dict)
     refused: dict[int, int] = field(default_factory=dict)  # model -> when it last had no room
-    # Who watches whom.
+    # Digest subscriptions in both directions.
     watched_ns: int = NEVER_NS  # when it was asked for digests last
     declined_ns: int = NEVER_NS  # when it had too many watchers
     watches_until_ns: int = 0
     told_ns: int = NEVER_NS
 
     def update(self, digest: Digest, now_ns: int) -> bool:
-        """Takes *digest* in; returns False if it is older than what is known.
+        """Applies *digest*. Returns False if it is older than the current one.
 
-        Another incarnation is a restarted peer, whatever the sequence says.
+        A different incarnation means that the peer restarted, regardless of the sequence.
         """
         if digest.incarnation == self.incarnation:
             ahead = (digest.sequence - self.sequence) & 0xFFFF
@@ -78,18 +80,18 @@ class PeerRecord:
         if digest.complete:
             self.keys = digest.keys
         else:
-            # Of what it does not name this time that was told longest ago is no more held.
+            # Of the models that this digest does not list, drop those that were listed longest ago.
             known = dict.fromkeys(digest.keys + self.keys)
             self.keys = tuple(known)[: digest.residents]
-        # Backlogs are old news after a second, but who is idle on average stays so; and who holds
-        # few models is of use to fewer groups.
+        # A backlog is stale after a second, but average utilisation persists. Peers with few models
+        # are preferred because fewer groups can use them.
         self.preference = ((_IDLE - digest.utilisation) / (digest.residents or 1)) ** 3
         self.service_class = digest.service_class
         self.site = digest.site
         return True
 
     def expected_backlog_ns(self, now_ns: int) -> int:
-        """Estimates its backlog now: what the digest said fades into the average."""
+        """Estimates the current backlog, which decays from the digest's value to the average."""
         age = now_ns - self.heard_ns
         usual = self.usual_ns
         busy = usual + (self.backlog_ns - usual) * _FADE_NS // (_FADE_NS + age)
@@ -113,8 +115,11 @@ class PeerRecord:
         self.latency_ns = self.srtt_ns // 2
 
     def doubt_rtt(self, now_ns: int) -> None:
-        """Halves the round trip, once a second: a peer that was held up while it was measured seems
-        too far away to be asked, and could never show that it is near."""
+        """Halves the round-trip estimate, at most once per second.
+
+        A peer that stalled during a measurement would otherwise seem too distant for offers, and
+        would never be measured again.
+        """
         if now_ns - self.doubted_ns >= _DOUBT_NS:
             self.doubted_ns = now_ns
             self.srtt_ns //= 2

@@ -1,9 +1,9 @@
-"""Packs and reads the balancer's messages, whatever a peer sends.
+"""Serializes the balancer's messages and parses them from untrusted bytes.
 
-The first byte is the kind (0x01 to 0x7f), the second the version: the high half is the major, the
-low half the minor version. A newer minor version may append to any message and send further kinds;
-both are ignored, so that two versions can talk while a cluster is upgraded. Another major version
-is refused.
+The first byte is the message kind (0x01 to 0x7f). The second is the version, with the major version
+in the high nibble and the minor version in the low nibble. A newer minor version may append fields
+and add kinds. Both are ignored, which allows rolling upgrades. A different major version is
+rejected.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from edgesdk.balance.ladder import Pressure
 from edgesdk.errors import MessageError
 
 KEYS_MAX = 64
-"""Models named in one digest at most; of a node that holds more, the first."""
+"""The maximum number of models in a digest. A node with more lists only the first ones."""
 KEYS_IN_REPLY = 8
-"""Models named inside a reply: there are many of those, and few nodes hold more."""
+"""The maximum number of models in a reply. Replies are frequent, and few nodes hold more."""
 
 _MS = 1_000_000
 _HEAD = struct.Struct("!HHHHBBBBHHBHH")
@@ -28,43 +28,42 @@ _NO_PRESSURE = _PRESSURE.pack(0, -1.0)
 
 
 class Digest(NamedTuple):
-    """Describes a node's load and models, as it tells its watchers."""
+    """A summary of a node's load and models, sent to its watchers."""
 
     incarnation: int
-    """u16, drawn at start: another one is a restart, whatever the sequence."""
+    """u16, chosen at random on start. A change means a restart, regardless of the sequence."""
     sequence: int
-    """u16, wraps."""
+    """u16, wraps around."""
     backlog_ns: int
     """Running, queued and reserved work; sent in ms, up to 65 s."""
     site: int
     service_class: int
     residents: int
-    """How many models are loaded, all of them."""
+    """The total number of loaded models."""
     utilisation: float
     missed: int
-    """Key of the model that this node's cameras are served worst; 0 if none is missed."""
+    """Key of the model that is most underserved for this node's cameras, or 0 if there is none."""
     missed_rate: float
-    """Frames a second that are missed of it."""
+    """Unserved frames per second for that model."""
     served: float
-    """Share of its frames that are served, 0 to 1."""
+    """The fraction of that model's frames that are served, 0 to 1."""
     loading: int
     """Key of the model that is being loaded; 0 if none is."""
     ready_ns: int
-    """Time until that load ends."""
+    """Time until that model is loaded."""
     keys: tuple[int, ...]
-    """Keys of loaded models: of all, if they are as many as *residents*."""
+    """Keys of loaded models. The list is complete if its length equals *residents*."""
     pressure: Pressure | None = None
-    """How the node's cameras fare; None if no application there may be less exact."""
+    """The load pressure on the node's cameras, or None if no application there can degrade."""
 
     @property
     def complete(self) -> bool:
-        """Returns whether *keys* names all loaded models."""
+        """Whether *keys* lists all loaded models."""
         return len(self.keys) >= self.residents
 
 
 def pack_digest(digest: Digest) -> bytes:
-    """Packs a digest into 22 bytes, two for each key, and three; values out of range are
-    clipped."""
+    """Packs a digest into 22 bytes, plus two per key, plus three. Values are clamped."""
     keys = digest.keys[:KEYS_MAX]
     head = _HEAD.pack(
         digest.incarnation,
@@ -93,10 +92,10 @@ def _byte(share: float) -> int:
 
 
 def unpack_digest(data: bytes, minor: int = 2) -> Digest:
-    """Reads what :func:`pack_digest` made; what newer versions append is ignored.
+    """Parses the output of :func:`pack_digest`, ignoring fields appended by newer versions.
 
-    *minor* is the version of who packed it: before 2 nobody told of pressure. Raises MessageError
-    if *data* is too short, or names more models than allowed.
+    *minor* is the sender's minor version; pressure was added in 2. Raises MessageError if *data* is
+    too short or lists too many models.
     """
     size = len(data)
     if size < _HEAD.size:
@@ -107,7 +106,7 @@ def unpack_digest(data: bytes, minor: int = 2) -> Digest:
     missed, missed_rate, served, loading, ready = rest
     end = _HEAD.size + 2 * count
     if count > KEYS_MAX or size < end + (_PRESSURE.size if minor >= 2 else 0):
-        raise MessageError(f"malformed digest: {size} bytes that name {count} models")
+        raise MessageError(f"malformed digest: {size} bytes for {count} models")
     pressure = None
     if minor >= 2:
         lost, price = _PRESSURE.unpack_from(data, end)
@@ -133,7 +132,7 @@ def unpack_digest(data: bytes, minor: int = 2) -> Digest:
 MAJOR, MINOR = 1, 2
 VERSION = MAJOR << 4 | MINOR
 SIZE_MAX = 1200
-"""Bytes of the largest message."""
+"""The maximum message size in bytes."""
 
 ITEMS_MAX = 32
 ADDRESS_MAX = 64
@@ -141,7 +140,7 @@ MEMBERS_MAX = 8
 WANTED_MAX = 8
 HELD_MAX = 8
 
-# Verdicts of an answer.
+# The verdicts of an offer reply.
 ACCEPT, BUSY, NOT_RESIDENT, LOADING, VARIANT = range(5)
 
 _OFFER, _ANSWER, _CANCEL, _STATE, _WATCH, _UNWATCH, _EXCHANGE = range(1, 8)
@@ -155,7 +154,7 @@ def _us(ns: int) -> int:
 
 
 class Offer(NamedTuple):
-    """Asks a peer whether it will finish a frame group in time."""
+    """Asks a peer whether it can finish a frame group by its deadline."""
 
     number: int
     """u32, chosen by the sender."""
@@ -168,7 +167,7 @@ class Offer(NamedTuple):
     """Time from the receipt of this message to the arrival of the data."""
     payload_bytes: int
     served: float = 1.0
-    """Share of the frames for this model that the sender got served lately."""
+    """The fraction of the sender's recent frames for this model that were served."""
 
     def pack(self) -> bytes:
         head = _OFFER_HEAD.pack(
@@ -187,14 +186,14 @@ class Offer(NamedTuple):
 
 
 class OfferReply(NamedTuple):
-    """Accepts or refuses an offer, and tells the state of the peer."""
+    """Accepts or rejects an offer, and reports the peer's state."""
 
     number: int
     verdict: int
     ends_ns: int
     """ACCEPT: time from this message to the reserved end. LOADING: until the model is loaded."""
     cost_ns: int
-    """Time that the group takes there; 0 if the model is not loaded. Sent in steps of 0.1 ms."""
+    """The group's cost on the peer, or 0 if the model is not loaded. Sent in steps of 0.1 ms."""
     token: bytes
     """16 bytes that must be presented with the data; empty unless accepted."""
     digest: Digest
@@ -220,7 +219,7 @@ class OfferReply(NamedTuple):
 
 
 class CancelOffer(NamedTuple):
-    """Gives back the reservation that an offer was accepted with."""
+    """Releases the reservation of an accepted offer."""
 
     number: int
 
@@ -238,21 +237,21 @@ class DigestMessage(NamedTuple):
 
 
 class WatchMessage(NamedTuple):
-    """Asks for digests from now on; repeated, so that a watch outlives lost messages."""
+    """Subscribes to a peer's digests. It is repeated to tolerate message loss."""
 
     def pack(self) -> bytes:
         return bytes((_WATCH, VERSION))
 
 
 class UnwatchMessage(NamedTuple):
-    """Ends a watch. From the watched node it means that it has too many watchers."""
+    """Ends a subscription. From the watched node, it means that the node has too many watchers."""
 
     def pack(self) -> bytes:
         return bytes((_UNWATCH, VERSION))
 
 
 class MemberInfo(NamedTuple):
-    """Names a node that the sender knows; it counts only once it has authenticated itself."""
+    """A node known to the sender. It becomes a peer only after it has authenticated itself."""
 
     number: int
     site: int
@@ -266,10 +265,10 @@ class MemberInfo(NamedTuple):
 
 
 class ExchangeMessage(NamedTuple):
-    """Names some nodes that the sender knows, and the models that it needs holders of."""
+    """A sample of the nodes known to the sender, and the models for which it needs holders."""
 
     reply: bool
-    """Whether this answers an exchange; such a message is not answered."""
+    """Whether this is the reply to an exchange, which needs no further reply."""
     wanted: tuple[int, ...]
     members: tuple[MemberInfo, ...]
 
@@ -302,15 +301,17 @@ _MEMBER_HEAD = struct.Struct("!IHBB")
 
 
 def unpack(data: bytes) -> Message | None:
-    """Reads a message; returns None for a kind that only newer versions know.
+    """Parses a message. Returns None for a kind that was added by a newer version.
 
-    Raises MessageError if *data* is no valid message, and nothing else, whatever *data* holds.
+    Raises MessageError if *data* is not a valid message. No input causes any other exception.
     """
     size = len(data)
     if size < 2 or size > SIZE_MAX:
         raise MessageError(f"message of {size} bytes; expected 2 to {SIZE_MAX}")
     if data[1] >> 4 != MAJOR:
-        raise MessageError(f"message of protocol version {data[1] >> 4}; this node speaks {MAJOR}")
+        raise MessageError(
+            f"message of protocol version {data[1] >> 4}; this node supports {MAJOR}"
+        )
     kind = data[0]
     if not 1 <= kind <= 0x7F:
         raise MessageError(f"message kind {kind:#04x} does not belong to the balancer")
@@ -320,7 +321,7 @@ def unpack(data: bytes) -> Message | None:
     try:
         return reader(bytes(data))
     except (struct.error, IndexError):
-        raise MessageError(f"message of kind {kind:#04x} is cut short at {size} bytes") from None
+        raise MessageError(f"message of kind {kind:#04x} is truncated at {size} bytes") from None
 
 
 def _read_offer(data: bytes) -> Offer:
@@ -333,7 +334,7 @@ def _read_offer(data: bytes) -> Offer:
     if exact:
         end = _OFFER_HEAD.size + 8
         if len(data) < end:
-            raise MessageError("malformed offer: the variant that it asks for is missing")
+            raise MessageError("malformed offer: the requested variant is missing")
         variant = int.from_bytes(data[_OFFER_HEAD.size : end], "big")
     return Offer(number, model, variant, items, left * _US, arrive * _US, size * 1024, served / 255)
 
@@ -341,18 +342,18 @@ def _read_offer(data: bytes) -> Offer:
 def _read_answer(data: bytes) -> OfferReply:
     _, _, number, verdict, ends, cost, length = _ANSWER_HEAD.unpack_from(data)
     if verdict > VARIANT:
-        verdict = BUSY  # a newer reason to refuse
+        verdict = BUSY  # a rejection reason from a newer version
     at = _ANSWER_HEAD.size
     end = at + length
     if len(data) < end:
-        raise MessageError("malformed reply: its digest is cut short")
+        raise MessageError("malformed reply: the digest is truncated")
     digest = unpack_digest(data[at:end], data[1] & 0xF)
     token = b""
     wait = 0
     if verdict == ACCEPT:
         token = data[end : end + 16]
         if len(token) < 16:
-            raise MessageError("malformed reply: it accepts without a token")
+            raise MessageError("malformed reply: accepted without a token")
         if data[1] & 0xF:
             wait = _WAIT.unpack_from(data, end + 16)[0] * _US
     return OfferReply(number, verdict, ends * _US, cost * 100_000, token, digest, wait)
@@ -375,7 +376,7 @@ def _read_exchange(data: bytes) -> ExchangeMessage:
             )
         address = data[at : at + length]
         if len(address) < length:
-            raise MessageError("malformed exchange: an address is cut short")
+            raise MessageError("malformed exchange: an address is truncated")
         at += length
         members.append(MemberInfo(number, site, address, struct.unpack_from(f"!{held}H", data, at)))
         at += 2 * held

@@ -1,9 +1,9 @@
-"""Decides which models this node loads: those that are missed, in proportion and at random.
+"""Model placement: decides which models to load, at random and in proportion to unmet demand.
 
-A load takes seconds, and a thousand nodes see the same need. So each loads with the probability at
-which the expected loads just meet it (315 loads instead of 881 after half of the cameras had turned
-to other models). What peers in view can already serve is subtracted first (0.97 loads a node
-instead of 1.53 at 64 nodes).
+Loading takes seconds, and up to a thousand nodes observe the same demand. Each node therefore loads
+a model with the probability at which the expected number of loads just meets the demand (315 loads
+instead of 881 after half of the cameras switched models). The spare capacity of watched peers is
+subtracted first (0.97 loads per node instead of 1.53 with 64 nodes).
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class ModelPlacement:
         jitter = 0.9 + 0.2 * context.rng.random()
         context.at(now_ns + int(settings.placement_ns * jitter), self._consider_load)
         busy = local.utilisation()
-        # Over a narrow network others could not use what is loaded for them, nor serve what is put
-        # out for it; a window of two leaves time to be sure.
+        # On a constrained network, peers could neither use a model loaded for them nor take over
+        # the one evicted for it. A threshold of two windows leaves a safety margin.
         if context.congestion.is_constrained(now_ns, 2.0):
             return
         if busy >= settings.placement_below or self.loading(now_ns)[0] or self._loading:
@@ -76,9 +76,11 @@ class ModelPlacement:
         self._loading, self._asked_ns = best, now_ns
 
     def _most_missed(self, now_ns: int) -> tuple[int, float]:
-        """Returns the model that would bring this node most work, and how much: seconds a second;
-        zeros if none is missed that it could load and run in time."""
-        missed: dict[int, float] = defaultdict(float)  # frames a second, by key
+        """Returns the model with the most unserved work, and that work in seconds per second.
+
+        Returns zeros if this node cannot load and run any such model in time.
+        """
+        missed: dict[int, float] = defaultdict(float)  # frames per second, by key
         for model, rate in self._context.demand.missed_rates(now_ns):
             missed[key_of(model)] += rate
         for _, digest in self._recent(now_ns):
@@ -99,14 +101,14 @@ class ModelPlacement:
         return best, work
 
     def _recent(self, now_ns: int) -> Iterator[tuple[PeerRecord, Digest]]:
-        """Returns the peers in view that were heard lately, with their digests."""
+        """Returns the watched peers that reported recently, with their digests."""
         oldest = now_ns - 3 * self._context.settings.period_ns
         for peer in self._membership.watched.values():
             if peer.digest is not None and peer.heard_ns > oldest:
                 yield peer, peer.digest
 
     def _rate_covered(self, model: int, now_ns: int) -> float:
-        """Returns the frames of *model* a second that peers in view could serve, now or soon."""
+        """Returns the frames per second of *model* that watched peers can serve now or soon."""
         key, context = key_of(model), self._context
         items = 0.0
         for peer, digest in self._recent(now_ns):

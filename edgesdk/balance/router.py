@@ -1,6 +1,7 @@
-"""Finds a place for each frame group of this node: here, at a peer, later, or nowhere.
+"""Routes each of this node's frame groups: run locally, offload, defer or drop.
 
-Peers answer an offer by a reservation or reject it; the best reservation gets the group.
+A peer responds to an offer with a reservation or a rejection. The group is sent to the peer with
+the best reservation.
 """
 
 from __future__ import annotations
@@ -16,16 +17,17 @@ from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
 from edgesdk.balance.settings import MS, SECOND
 
 STALL_FORGIVEN = -1
-"""In the place of a count of stalls: the time was granted once more, and is not a third time."""
+"""Replaces a stall count once a timeout has been extended, so that it is not extended again."""
 _RELIABLE = 0.6
-"""Only where a more reliable peer is overdue does that say something of the link."""
+"""An overdue response indicates a slow link only if the peer's reliability is above this value."""
 
 
 class InFlightGroups:
-    """Tracks this node's groups that are at peers, until results, a failure or the reserved end.
+    """Tracks offloaded groups until they return, fail, or outlast their reservation.
 
-    reroute: called with (group, now) of each that came back without results. freed: called with the
-    time whenever the links have less to carry. run_here: runs a group on this node if it fits.
+    reroute: called with (group, now) for each group that ended without results.
+    freed: called with the current time whenever link capacity is freed.
+    run_here: runs a group locally if it fits.
     """
 
     def __init__(
@@ -42,7 +44,7 @@ class InFlightGroups:
         self.count = self.served = self.overdue = 0
 
     def send(self, pending: PendingGroup, sent: SentOffer, queued_ns: int, now_ns: int) -> None:
-        """Sends the group to the peer that accepted *sent*; its last byte leaves in *queued_ns*."""
+        """Sends the group to the peer that accepted *sent*. Its last byte leaves in *queued_ns*."""
         context, congestion = self._context, self._context.congestion
         group, peer = pending.group, sent.peer
         self._pending[group.id] = pending
@@ -50,7 +52,7 @@ class InFlightGroups:
         pending.peer = peer
         pending.stalls = context.stalls
         leaves = congestion.start_delivery(peer.link, group.payload_bytes, now_ns, context.rng)
-        # A wait that the peer has announced says nothing of the link.
+        # A delay that the peer announced must not count as link congestion.
         pending.expected_wire_ns = leaves + 2 * peer.latency_ns + sent.wait_ns
         excess = congestion.classes[peer.link].excess_ns
         arrive_by = now_ns + queued_ns + peer.latency_ns + excess + sent.wait_ns
@@ -65,7 +67,7 @@ class InFlightGroups:
             pending.at(context, pending.ends_ns + patience, self._on_late)
 
     def ends(self) -> dict[int, int]:
-        """Returns when each peer should have done what it has of this node, by its number."""
+        """Returns, by peer number, when each peer should have finished this node's groups."""
         found: dict[int, int] = {}
         for pending in self._pending.values():
             if pending.peer is not None:
@@ -74,8 +76,7 @@ class InFlightGroups:
         return found
 
     def group_finished(self, group_id: int, now_ns: int, wire_ns: int | None) -> None:
-        """Ends a group whose results came, unless it was given up just before; see
-        :meth:`Balancer.group_finished`."""
+        """Completes a group unless it was abandoned; see :meth:`Balancer.group_finished`."""
         pending = self._pending.get(group_id)
         if pending is None or pending.peer is None:
             return
@@ -101,21 +102,23 @@ class InFlightGroups:
             self._reroute(pending, now_ns)
 
     def _on_late(self, pending: PendingGroup, now_ns: int) -> None:
-        """Runs an interactive group here too, while there is time, if its peer should have done it:
-        the first result counts. The peer may be frozen, or only slow, so it is not blamed."""
+        """Also runs a late interactive group locally, if there is still time.
+
+        The first result wins. The peer may be frozen or merely slow, so it is not penalized.
+        """
         if self._run_here(pending.group, now_ns):
             self._remove(pending, None, now_ns, believed=False)
 
     def _on_overdue(self, pending: PendingGroup, now_ns: int) -> None:
-        """Gives up a peer whose reservation has ended, and reroutes the group."""
+        """Abandons a peer whose reservation has ended, and reroutes the group."""
         context, group, peer = self._context, pending.group, pending.peer
         assert peer is not None
         if pending.stalls not in (STALL_FORGIVEN, context.stalls):
             pending.stalls = STALL_FORGIVEN
             pending.at(context, now_ns + max(20 * MS, 3 * peer.srtt_ns), self._on_overdue)
             return
-        # If the peer is reliable, the link must be slow. An unreliable peer says nothing of the
-        # link, and must not keep this node from other peers.
+        # If the peer is reliable, the link must be slow. An unreliable peer is no evidence of
+        # congestion, and must not throttle offloading to other peers.
         congestion = context.congestion
         congestion.record_overdue(peer.link, peer.number, now_ns)
         believed = peer.reliability > _RELIABLE or congestion.classes[peer.link].is_slow(now_ns)
@@ -159,11 +162,11 @@ _LOST_LATELY_NS = SECOND
 
 
 class ClientShares:
-    """Tells which clients were served more than others while not all could be.
+    """Tracks which clients received more than their share during overload.
 
-    Interactive clients ask at fixed times. Where the accelerators are full, the same ones would
-    find a place each time, and others never: at 1.5 times the load one got half of the mean,
-    another one and a half times it.
+    Interactive clients send requests at fixed intervals. With saturated accelerators, the same
+    clients would always be served and others never: at 1.5 times capacity, one client got half of
+    the mean rate and another 1.5 times the mean.
     """
 
     def __init__(self) -> None:
@@ -179,11 +182,11 @@ class ClientShares:
             self._served.setdefault(group.app, DecayingRate()).add(1 / group.weight, now_ns)
         else:
             if now_ns - self._lost_ns > _LOST_LATELY_NS:
-                self._served.clear()  # what was given while there was enough took from nobody
+                self._served.clear()  # service before the overload was at no client's expense
             self._lost[group.app] = self._lost_ns = now_ns
 
     def is_ahead(self, app: int, now_ns: int) -> bool:
-        """Tells whether another application that lost a group lately was served less than *app*."""
+        """Returns whether an application that recently lost a group was served less than *app*."""
         behind = [
             self._rate(other, now_ns)
             for other, when in self._lost.items()
@@ -198,12 +201,13 @@ class ClientShares:
 class OffloadRouter:
     """Routes the frame groups of this node.
 
-    A group runs here if that leaves headroom. Else peers are asked, in up to four rounds; else it
-    runs here without headroom; else it is kept and tried again a little later; else it is dropped.
+    The options are tried in this order: run locally with headroom, offer to peers for up to four
+    rounds, run locally without headroom, defer and retry, drop.
 
-    An interactive group runs where it should end first. Its origin knows what it gave to each peer,
-    and asks the one that should be free first: to draw at random left a third of three accelerators
-    idle while groups waited for the others. These few groups are worth more than the control bytes.
+    An interactive group runs where it is expected to finish first. The origin tracks the work that
+    it sent to each peer and offers the group to the one that should be free first, because random
+    selection left three accelerators idle a third of the time while groups were queued. Interactive
+    groups are rare enough to be exempt from the control traffic budget.
     """
 
     def __init__(
@@ -227,8 +231,8 @@ class OffloadRouter:
             if self._local_execution.try_with_headroom(group, now_ns, local_only=local_only):
                 return
         elif self._shares.is_ahead(group.app, now_ns):
-            # Who was served less goes first; there may be room afterwards, while it can still be
-            # done here, or a peer be asked.
+            # Let underserved clients go first. Retry while there is still time to run the group
+            # locally or to offer it to a peer.
             self._pending[group.id] = pending
             left = group.deadline_ns - now_ns
             cost = self._context.local.cost_ns(group.model, group.items) or left // 2
@@ -243,14 +247,14 @@ class OffloadRouter:
         self._ask_peers(pending, now_ns)
 
     def _run_here(self, group: FrameGroup, now_ns: int) -> bool:
-        """Runs *group* on this node if it fits at all; returns whether it does."""
+        """Runs *group* locally if it fits without headroom, and returns whether it did."""
         fits = self._local_execution.try_run(group, now_ns)
         if fits and group.interactive:
             self._shares.record(group, True, now_ns)
         return fits
 
     def _ends_first_here(self, group: FrameGroup, now_ns: int) -> bool:
-        """Tells whether this node would end *group* before any peer could."""
+        """Returns whether this node would finish *group* before any peer could."""
         local, model, items = self._context.local, group.model, group.items
         if not local.cost_ns(model, items):
             return False
@@ -264,7 +268,10 @@ class OffloadRouter:
         return not peers or ends <= rank(peers[0])
 
     def _rank(self, group: FrameGroup, now_ns: int) -> Callable[[PeerRecord], int]:
-        """Returns what tells when a peer would have done *group*, by what this node gave it."""
+        """Returns a function that estimates when a peer would finish *group*.
+
+        The estimate considers only the work that this node has sent or offered to the peer.
+        """
         ends = self.in_flight.ends()
         estimate_ns = self._context.costs.estimate_ns
         for sent in self._offers.values():
@@ -282,14 +289,15 @@ class OffloadRouter:
         return done_ns
 
     def _ask_peers(self, pending: PendingGroup, now_ns: int, turn: bool = False) -> None:
-        """Asks the next peers, or queues the group, or falls back.
+        """Sends the next round of offers, queues the group, or falls back.
 
-        *turn* says that the group comes from the queue.
+        *turn* is true if the group comes from the send queue.
         """
         pending.step += 1
         context, congestion, group = self._context, self._congestion, pending.group
         settings = context.settings
-        # With little time left it is less clear who has room, so asking is worth more.
+        # Near the deadline it is harder to predict which peer has capacity, so offers are worth
+        # more.
         hurry = max(0.5, min(1.0, (group.deadline_ns - now_ns) / settings.ample_ns))
         budget_used = 0.0 if group.interactive else context.budget_used(now_ns) * hurry
         short = budget_used > 0.8 and pending.rounds > (1 if budget_used < 1.0 else 0)
@@ -300,7 +308,7 @@ class OffloadRouter:
         rank = None
         if group.interactive:
             quotes, rank = 1, self._rank(group, now_ns)
-        # Backlogs are old: they count only while the control budget is short.
+        # Backlog reports are stale, so use them only when the control traffic budget is tight.
         backlog_weight = settings.backlog_weight * budget_used
         peers, blocked = self._selector.choose(
             group, pending.tried, quotes, now_ns, backlog_weight, rank
@@ -313,7 +321,7 @@ class OffloadRouter:
             or (not turn and len(self._queue))
         ):
             self._queue.push(pending, turn, now_ns)
-            # Meanwhile it may come to fit here.
+            # Local capacity may become available while the group is queued.
             pending.at(context, now_ns + settings.defer_ns, self._try_locally_again)
         else:
             self._queue.charge(pending)
@@ -351,7 +359,7 @@ class OffloadRouter:
         pending.at(context, now_ns + patience, self._on_timeout)
 
     def on_reply(self, peer: PeerRecord, reply: OfferReply, now_ns: int) -> None:
-        """Takes the reply to an offer; the digest in it was taken in already."""
+        """Handles the reply to an offer. The caller has already applied the digest in it."""
         sent = self._offers.get(reply.number)
         if sent is None or sent.peer is not peer:
             if reply.verdict == ACCEPT:
@@ -365,7 +373,7 @@ class OffloadRouter:
             self._context.costs.learn(peer, group.model, group.items, reply.cost_ns)
         sent.answered = True
         if sent not in pending.offers:
-            # The reply came after its timeout: the peer is slower than was known, not gone.
+            # The reply arrived after its timeout, so the peer is slow but alive.
             peer.avoid_until_ns = now_ns
             if reply.verdict == ACCEPT:
                 self._cancel(peer, sent.number, now_ns)
@@ -390,13 +398,13 @@ class OffloadRouter:
             self._decide(pending, now_ns)
 
     def _on_timeout(self, pending: PendingGroup, now_ns: int) -> None:
-        """Ends the wait for replies; peers that did not answer are avoided for a while."""
+        """Stops waiting for replies. Peers that did not reply are avoided temporarily."""
         context = self._context
         missing = [sent for sent in pending.offers if not sent.answered]
         stalled = [s for s in missing if s.stalls not in (STALL_FORGIVEN, context.stalls)]
         if stalled:
-            # This node was held up itself, and replies may wait in its socket. Granted once: a node
-            # that is always held up must not wait for the dead for ever.
+            # This node stalled, so replies may be waiting in its socket. Extend the timeout only
+            # once, or a node that stalls constantly would wait for dead peers forever.
             for sent in stalled:
                 sent.stalls = STALL_FORGIVEN
             silence = context.settings.silence_ns
@@ -412,7 +420,7 @@ class OffloadRouter:
         self._decide(pending, now_ns)
 
     def _decide(self, pending: PendingGroup, now_ns: int) -> None:
-        """Sends the group to the best of those that answered, or goes on asking."""
+        """Sends the group to the best peer that accepted, or continues with more offers."""
         congestion, group, best = self._congestion, pending.group, pending.best
         congestion.pending_ns -= pending.pending_ns
         pending.pending_ns = 0
@@ -437,7 +445,7 @@ class OffloadRouter:
         self.in_flight.send(pending, best, queued, now_ns)
 
     def _ask_second_peer(self, pending: PendingGroup, best: SentOffer, now_ns: int) -> bool:
-        """Asks one more peer if much work is in front of the group at the best one so far."""
+        """Sends one more offer if the best peer so far has a long backlog."""
         group = pending.group
         good_start = self._context.settings.good_start * (group.deadline_ns - now_ns)
         if (
@@ -456,7 +464,7 @@ class OffloadRouter:
         return bool(peers)
 
     def remove_peer(self, peer: PeerRecord, now_ns: int) -> None:
-        """Reroutes all that *peer* had, and waits no more for its replies."""
+        """Reroutes all groups at *peer* and stops waiting for its replies."""
         self.in_flight.remove_peer(peer, now_ns)
         for pending in list(self._pending.values()):
             for sent in pending.offers:
@@ -469,10 +477,10 @@ class OffloadRouter:
                 self._decide(pending, now_ns)
 
     def _reroute(self, pending: PendingGroup, now_ns: int) -> None:
-        """Finds another place for a group that its peer did not finish."""
+        """Reroutes a group that its peer did not finish."""
         self._pending[pending.group.id] = pending
         if self._queue.weighted:
-            pending.charged = False  # it uses the link once more
+            pending.charged = False  # it will use the link again
         pending.rounds = 0
         if pending.group.deadline_ns <= now_ns:
             self._drop(pending, now_ns)
@@ -494,7 +502,7 @@ class OffloadRouter:
             pending.at(self._context, after, self._try_locally_again)
 
     def _run_pending_here(self, pending: PendingGroup, now_ns: int) -> bool:
-        """Runs the group on this node if it fits at all, which then needs no link."""
+        """Runs the group locally if it fits without headroom, which releases its link capacity."""
         if not self._run_here(pending.group, now_ns):
             return False
         self._queue.charge(pending, refund=True)
@@ -502,7 +510,7 @@ class OffloadRouter:
         return True
 
     def _fall_back(self, pending: PendingGroup, now_ns: int) -> None:
-        """Runs the group here without headroom, else tries again later, else drops it."""
+        """Runs the group locally without headroom, or else defers it, or else drops it."""
         settings, group = self._context.settings, pending.group
         if self._run_pending_here(pending, now_ns):
             return

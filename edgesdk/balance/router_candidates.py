@@ -1,11 +1,12 @@
-"""Finds where a frame group can run: on this node, or at which peers.
+"""Determines where a frame group can run: locally, or on which peers.
 
-Here the scheduler's exact insertion test says whether it fits. On top of it some time is kept free:
-for groups that may run nowhere else, and for models that are served worst.
+The scheduler's exact insertion test decides whether a group fits locally. In addition, time is
+reserved for groups that cannot be offloaded and for underserved models.
 
-Peers are drawn at random by weight, never the one that seems best: what is known of them is seconds
-old, so that all nodes would choose the same one (Mitzenmacher, "How useful is old information?",
-2000). Those that hold few models are preferred, since those with many are wanted by more groups.
+Peers are selected by weighted random sampling. Their state is seconds old, so if every node chose
+the peer that seems best, all would choose the same one (Mitzenmacher, "How useful is old
+information?", 2000). Peers with few models are preferred, because those with many are candidates
+for more groups.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _FRESH_NS = 10 * SECOND
 
 
 class LocalExecution:
-    """Runs this node's own frame groups here if the scheduler finds room."""
+    """Runs this node's frame groups locally if the scheduler has capacity."""
 
     def __init__(self, context: BalancerContext) -> None:
         self._context = context
@@ -32,15 +33,15 @@ class LocalExecution:
         self.reserves: dict[int, LocalReserve] = defaultdict(
             partial(LocalReserve, context.settings)
         )
-        """By executor number."""
+        """Keyed by executor number."""
         self.kept = 0
 
     def try_with_headroom(
         self, group: FrameGroup, now_ns: int, *, local_only: bool = False
     ) -> bool:
-        """Runs *group* here if that leaves headroom for later ones; returns whether it does.
+        """Runs *group* locally if that leaves headroom for later groups; returns whether it did.
 
-        A group that can run nowhere else (*local_only*) needs no headroom.
+        A group that cannot be offloaded (*local_only*) needs no headroom.
         """
         local, settings = self._context.local, self._context.settings
         model, items = group.model, group.items
@@ -81,22 +82,22 @@ class LocalExecution:
 
 
 class LocalReserve:
-    """Keeps time of one device free for frame groups that no other node may or can run.
+    """Reserves time on one device for frame groups that cannot be offloaded.
 
-    Groups of peers come with reservations and stand in line first, and a group whose frames must
-    stay here has nowhere else to go: without the reserve a camera in a cluster at its limits kept
-    0.36 of its frames, and 1.0 without any cluster.
+    Groups from peers have reservations and therefore take priority. Without this reserve, a
+    local-only camera in a saturated cluster had a goodput of 0.36, compared with 1.0 on a
+    standalone node.
     """
 
     def __init__(self, settings: Settings) -> None:
-        # A reservation leaves the scheduler only this share of its slack.
+        # A reservation leaves the scheduler only this fraction of its slack.
         self._slack = max(0.1, 1.0 - settings.end_tightening)
         self._work = DecayingRate()
         self._heaviest_ns = self._left_ns = 0
         self._seen_ns = -_FRESH_NS - 1
 
     def record(self, cost_ns: int, left_ns: int, now_ns: int) -> None:
-        """Records a group that can only run here: its cost, and the time left to its deadline."""
+        """Records the cost of a local-only group and the time remaining until its deadline."""
         if now_ns - self._seen_ns > _FRESH_NS:
             self._heaviest_ns = self._left_ns = 0
         self._work.add(cost_ns, now_ns)
@@ -107,7 +108,8 @@ class LocalReserve:
     def gap_ns(self, now_ns: int) -> int:
         """Returns the time that other groups must leave free before their deadlines.
 
-        It covers what such groups usually bring within their time, or the heaviest single one.
+        This is the typical local-only work within one deadline, or the cost of the most expensive
+        local-only group if that is higher.
         """
         if now_ns - self._seen_ns > _FRESH_NS:
             return 0
@@ -116,20 +118,20 @@ class LocalReserve:
 
 
 class Fairness:
-    """Keeps time free for the model that is served worst, where not all can be served.
+    """Reserves time for the most underserved model during overload.
 
-    Earliest deadline first with an exact test sheds the heavy models: a short group finds a gap
-    where a long one does not (at load 1.3 the worst model was left with 0.22 of its frames). So
-    each offer says which share of its model's frames its origin gets served.
+    Earliest deadline first with an exact test starves expensive models, because a short group fits
+    into gaps that a long one does not (at load 1.3, the worst model had a goodput of 0.22). Each
+    offer therefore reports the fraction of its model's frames that are served for its origin.
     """
 
     def __init__(self, context: BalancerContext) -> None:
         self._context = context
         self._shares: dict[int, tuple[float, int, int]] = {}
-        """model -> (share served, frames of its groups, when heard last)"""
+        """model -> (fraction served, frames per group, time of the last report)"""
 
     def record(self, model: int, share: float, items: int, now_ns: int) -> None:
-        """Records that some node gets *share* of its frames for *model* served."""
+        """Records that *share* of some node's frames for *model* are served."""
         known = self._shares.get(model)
         if known is not None and now_ns - known[2] <= _FRESH_NS:
             share = known[0] + (share - known[0]) * 0.1
@@ -138,13 +140,13 @@ class Fairness:
         self._shares[model] = (share, items, now_ns)
 
     def served_share(self, model: int) -> float:
-        """Returns the share of *model*'s frames that are served; 1 if nothing is known."""
+        """Returns the fraction of *model*'s frames that are served, or 1 if unknown."""
         return self._shares[model][0] if model in self._shares else 1.0
 
     def gap_ns(self, model: int, now_ns: int) -> int:
-        """Returns the time that a group of *model* must leave free for models served worse.
+        """Returns the time that a group of *model* must leave free for underserved models.
 
-        0 where the network is the limit, not the accelerators.
+        Returns 0 if the bottleneck is the network instead of the accelerators.
         """
         if self._context.congestion.is_constrained(now_ns):
             return 0
@@ -162,8 +164,8 @@ class Fairness:
             count += 1
             if known[0] < worst:
                 worst, cost = known[0], local.cost_ns(other, known[1])
-        # One model that fares badly among others that do not is too slow for its deadline here;
-        # to make room for it would cost more than it gains. Overload is when all lack something.
+        # If only one model is underserved, it is too slow for its deadline on this node, and
+        # reserving time for it would cost more than it gains. Act only if the mean shows overload.
         strained = min(1.0, max(0.0, settings.overload - total / count) * 10)
         behind = min(own, settings.fair_share) - worst
         if not strained or behind <= 0.0:
@@ -172,13 +174,13 @@ class Fairness:
 
 
 class PeerSelector:
-    """Chooses the peers that get an offer, by a weighted random draw."""
+    """Selects the peers that receive an offer, by weighted random sampling."""
 
     def __init__(self, context: BalancerContext, membership: Membership) -> None:
         self._context, self._membership = context, membership
 
     def is_local_only(self, group: FrameGroup) -> bool:
-        """Tells whether no known peer may or can run *group*, however much time there is."""
+        """Returns whether no known peer is allowed or able to run *group*, at any deadline."""
         if group.reach == "node":
             return True
         if group.reach == "cluster" and not group.variant:
@@ -199,13 +201,13 @@ class PeerSelector:
         backlog_weight: float,
         rank: Callable[[PeerRecord], int] | None = None,
     ) -> tuple[list[PeerRecord], bool]:
-        """Returns up to *count* peers to ask, and whether closed links ruled any out.
+        """Returns up to *count* peers for an offer, and whether congested links excluded any.
 
-        They are drawn at random, or those of the lowest *rank*.
+        Peers are sampled at random, or taken in ascending order of *rank* if it is given.
 
-        *tried* are numbers of peers that were asked already. *backlog_weight* is the share of a
-        peer's estimated backlog that counts against it: estimates are old, and earliest deadline
-        first lets an urgent group pass others.
+        *tried* holds the numbers of the peers that already received an offer. *backlog_weight* is
+        the fraction of a peer's estimated backlog that counts against it. It is a fraction because
+        estimates are stale, and because earliest deadline first lets an urgent group overtake.
         """
         if group.reach == "node":
             return [], False

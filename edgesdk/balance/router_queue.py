@@ -1,4 +1,4 @@
-"""Holds frame groups that are on their way to a place, and queues them in front of full links."""
+"""State of the frame groups being routed, and their queue when the links are saturated."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class PendingGroup:
     charged: bool = False  # its application, for the link
     waits: bool = False  # in the queue
     peer: PeerRecord | None = None  # where it is in flight
-    ends_ns: int = 0  # when its peer should have done it, by what that said of the work in front
+    ends_ns: int = 0  # expected completion on its peer, given the reported backlog
     expected_wire_ns: int = 0
     stalls: int = 0
     step: int = 0  # counts decisions, so that timers of older ones do nothing
@@ -127,15 +127,16 @@ _WEIGHTS_KNOWN_NS = 10 * SECOND
 
 
 class SendQueue:
-    """Queues this node's frame groups in front of full links.
+    """Queues this node's frame groups while the links are saturated.
 
-    While applications of different weights wait, their bytes keep to the weights: no more groups
-    are let go than the window takes, the newest of an application goes first, since its oldest have
-    no time left for the way, and what was sent in vain is paid for. Over a link of 10 Mb/s that the
-    node takes for 100, two applications of weights 1 and 3 got 1 : 1.8 without, and 1 : 3.0 with
-    all three. Among equal weights none of it is done: up to 2 more groups of 100 come in time.
+    While applications with different weights are waiting, three rules share the bandwidth by
+    weight. Only as many groups are released as fit in the window. Each application's newest group
+    goes first, because its oldest have no time left for the transfer. Wasted transfers are charged
+    to the application. On a 10 Mb/s link configured as 100, applications with weights 1 and 3 got 1
+    : 1.8 without these rules and 1 : 3.0 with them. With equal weights the rules are off, which
+    raises goodput by up to 2 points.
 
-    go: called with (group, now) when it is a group's turn; it may push it again.
+    *go* is called with (group, now) when it is a group's turn, and may push it again.
     """
 
     def __init__(self, context: BalancerContext, go: Callable[[PendingGroup, int], None]) -> None:
@@ -145,13 +146,13 @@ class SendQueue:
         self._weights: dict[int, tuple[float, int]] = {}
         """application -> (its weight, when it waited last)"""
         self.weighted = False
-        """Whether applications of different weights waited lately."""
+        """Whether applications with different weights were recently waiting."""
 
     def __len__(self) -> int:
         return len(self._turns)
 
     def charge(self, pending: PendingGroup, *, refund: bool = False) -> None:
-        """Charges the group's application for the link, once; or refunds what did not use it."""
+        """Charges the group's application for the link once, or refunds an unused charge."""
         if pending.charged == refund:
             pending.charged = not refund
             group = pending.group
@@ -171,7 +172,7 @@ class SendQueue:
             pending.counted_in = None
 
     def push(self, pending: PendingGroup, turn: bool, now_ns: int) -> None:
-        """Queues *pending*; *turn* says that it was its turn already, but the links were closed."""
+        """Queues *pending*. *turn* is true if it already had its turn while the links were full."""
         pending.waits = True
         group, lately = pending.group, self._weights
         lately[group.app] = group.weight, now_ns

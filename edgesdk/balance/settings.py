@@ -1,4 +1,4 @@
-"""Defines the numbers of the policy, with what each was worth where it was measured."""
+"""Tuning parameters of the balancer, with their measured effect where it is known."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Settings:
     exchange_ns: int = 30 * SECOND
     """Between two exchanges of members with a random peer, once the view is full."""
     broadcast_ns: int = 1 * SECOND
-    """Least time between two digests out of turn, which tell of new models or a grown need."""
+    """Minimum interval between unscheduled digests, which announce new models or higher demand."""
 
     # Choice of a place.
     headroom: float = 0.3
@@ -40,23 +40,26 @@ class Settings:
     first_quotes: int = 1
     """Peers asked at once in the first round."""
     good_start: float = 0.3
-    """Where more work than this share of the time left is in front of an accepted group, a second
-    peer is asked too."""
+    """A second peer gets an offer if the backlog ahead of an accepted group exceeds this fraction
+    of its remaining time.
+    """
     quotes: int = 2
     """Peers asked at once from the second round on."""
     rounds: int = 4
     deferrals: int = 4
-    """How often a group that fits nowhere is kept for a while and then tried again."""
+    """How many times a group that fits nowhere is deferred and retried."""
     defer_ns: int = 80 * MS
     backlog_weight: float = 0.6
     """Share of a peer's estimated backlog that counts against asking it once the control budget is
     used up; less before."""
     budget: float = 3600.0
-    """Control bytes a second that this node may send. Near it, second peers are asked no more, and
-    then there are no further rounds of offers."""
+    """The control traffic budget in bytes per second. Near the limit, offers to second peers stop
+    first, and then further rounds of offers.
+    """
     backoff_ns: int = 600 * MS
-    """After a refusal a peer is not asked for that model, for so long when the control budget is
-    used up, less while it is not. At 1,000 nodes it takes 900 bytes a second off the busiest."""
+    """How long a peer gets no offers for a model after a rejection when the control budget is
+    exhausted; shorter otherwise. With 1,000 nodes it saves the busiest node 900 bytes per second.
+    """
     overhead: int = 76
     """Bytes around a message: its length, the TLS record, TCP and IP."""
     least_slack_ns: int = 20 * MS
@@ -70,7 +73,7 @@ class Settings:
 
     # Links.
     nic_bps: float = 1e8
-    """Rate of this node's network interface, bits a second."""
+    """The rate of this node's network interface, in bits per second."""
     latency_ns: int = 1 * MS
     """One way, until it is measured."""
     window: float = 8.0
@@ -90,14 +93,14 @@ class Settings:
     margin_ns: int = 3 * MS
     """Added to the expected arrival of data in an offer."""
     grace_ns: int = 100 * MS
-    """After the promised arrival of its data a reservation is kept for so long."""
+    """How long a reservation is kept after its data was due."""
     displaced_ns: int = 30 * MS
     """How much later a peer's data may arrive because others were admitted after it. 0 is hardly
     worse; without a limit goodput over interfaces of 10 Mb/s is 8 points lower."""
 
     # Models.
     placement_ns: int = 2 * SECOND
-    """Between two looks at whether to load a model."""
+    """The interval between model placement decisions."""
     placement_below: float = 0.7
     """Utilisation from which on no model is loaded."""
 

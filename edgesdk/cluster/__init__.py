@@ -1,5 +1,5 @@
-"""Connects nodes to a cluster: they find each other, authenticate by certificates, and share work.
+"""Clustering: node discovery, mutual TLS authentication and offloading.
 
-``pki`` says who belongs, ``discovery`` finds addresses, ``transport`` carries all that nodes say to
-each other, ``offload_*`` moves frame groups, and ``member`` joins them around the balancer.
+``pki`` defines membership, ``discovery`` finds addresses, ``transport`` carries all traffic between
+nodes, ``offload`` sends and serves frame groups, and ``member`` connects them to the balancer.
 """

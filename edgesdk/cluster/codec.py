@@ -1,9 +1,9 @@
-"""Encodes frame groups and their results for the way between nodes, and decodes them there.
+"""Encodes and decodes frame groups and their results for transfer between nodes.
 
-A group is either the pictures of a model, resized to its input, or one call of a user's operator.
-It travels as a :class:`GroupHeader` and parts of bytes; a result as packed values and what made
-them. Whatever comes from outside is bounded before it is read, and raises WireError if it is not
-what it should be.
+A group is either a model's input images, resized to its input size, or one call of a custom
+operator. It is sent as a :class:`GroupHeader` followed by byte parts. A result is sent as packed
+values and their provenance. Received data is size-checked before parsing, and invalid data raises
+WireError.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from edgesdk.runtime.request import ModelRef
 
 
-_MAX_CALL_FRAME_BYTES = 64 << 20  # of all frames of a call together
-_ARGUMENTS_GUESS = 1024  # bytes of the arguments that are not frames, before any was sent
-_JPEG_SHARE = 0.21  # of a raw picture's bytes, on a street scene full of leaves
+_MAX_CALL_FRAME_BYTES = 64 << 20  # total for all frames of a call
+_ARGUMENTS_GUESS = 1024  # initial estimate of the bytes of non-frame arguments
+_JPEG_SHARE = 0.21  # JPEG size relative to raw, on a street scene with dense foliage
 
 _EIGHT_BYTES = 16  # hex digits
 
@@ -52,48 +52,52 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def model_key(digest: str) -> int:
-    """Returns the u64 that names a model card or a user's operator between nodes: the first 8 bytes
-    of its digest, or of its id."""
+    """Returns the u64 that identifies a model card or custom operator between nodes.
+
+    It is the first 8 bytes of the card's digest or the operator's id.
+    """
     return int(digest.removeprefix("sha256:")[:_EIGHT_BYTES], 16)
 
 
 def execution_key(execution: Execution) -> int:
-    """Returns a u64 that is equal where equal inputs give equal bytes; never 0."""
+    """Returns a nonzero u64 that is equal for executions with bit-identical results."""
     return int(execution.key[:_EIGHT_BYTES], 16) or 1
 
 
 class GroupCodec(ABC):
-    """Encodes what is asked of one model or operator, and decodes it at the peer. Thread-safe."""
+    """Encodes the inputs of one model or operator, and decodes them on the peer. Thread-safe."""
 
     @abstractmethod
     def expected_bytes(self, picture: Any, *, exact: bool) -> float:
-        """Estimates the encoded bytes of *picture* before one like it was sent; infinity if it is
-        too large to travel."""
+        """Estimates the encoded size of *picture* in bytes before a similar one has been sent.
+
+        Returns infinity if it is too large to send.
+        """
 
     @abstractmethod
     def detach(self, pictures: Sequence[Any]) -> list[Any]:
-        """Copies what travels of *pictures*, so that the ring's slots are free; once for each."""
+        """Copies the data to be sent out of *pictures*, once each, to release their ring slots."""
 
     @abstractmethod
     def encode_ahead(self, detached: Sequence[Any], *, exact: bool) -> None:
-        """Encodes *detached* pictures and keeps the bytes with them. Raises WireError.
+        """Encodes *detached* images and caches the bytes in them. Raises WireError.
 
-        Must not run twice at once for one picture.
+        Must not run concurrently for the same image.
         """
 
     @abstractmethod
     def encode(
         self, group: FrameGroup, detached: Sequence[Any], options: Options, *, exact: bool
     ) -> tuple[GroupHeader, list[bytes]]:
-        """Returns the header of *group* and its parts. Raises WireError if it cannot travel."""
+        """Returns the header and parts of *group*. Raises WireError if it cannot be sent."""
 
     @abstractmethod
     def decode(
         self, header: GroupHeader, parts: Sequence[bytes | memoryview]
     ) -> tuple[Sequence[Any], Options]:
-        """Returns a peer's pictures as the model takes them, and its decoding options.
+        """Returns a peer's images in the model's input format, and its decoding options.
 
-        Raises WireError or InputMismatch, in both cases for what the sender did wrong.
+        Raises WireError or InputMismatch if the sender's data is invalid.
         """
 
 
@@ -105,13 +109,13 @@ def group_codec(model: ModelRef) -> GroupCodec:
 
 
 class OutgoingPicture(ResizedImage):
-    """Holds a picture resized to a model's input, and its encoded bytes once they exist."""
+    """An image resized to a model's input, with its encoded bytes once they are available."""
 
     encoded: tuple[EncodedPicture, bytes] | None = None
 
 
 class ModelGroupCodec(GroupCodec):
-    """Encodes the pictures of a model. Thread-safe."""
+    """Encodes a model's input images. Thread-safe."""
 
     def __init__(self, model: KnownModel) -> None:
         self._codec = model.codec
@@ -120,7 +124,7 @@ class ModelGroupCodec(GroupCodec):
         return _expected_size(self._codec.picture_bytes, exact=exact)
 
     def detach(self, pictures: Sequence[Any]) -> list[Any]:
-        # A backbone's outputs stay on this node, and are not in a ring.
+        # A backbone's outputs stay on this node and occupy no ring slot.
         if self._codec.features or all(isinstance(p, OutgoingPicture) for p in pictures):
             return list(pictures)
         return [OutgoingPicture(*shrunk) for shrunk in self._codec.shrink(pictures)]
@@ -153,7 +157,7 @@ class ModelGroupCodec(GroupCodec):
         geometries, options = unpack_reading(header.reading, self._codec.form)
         images = decode_pictures(parts, header.pictures, header.codec)
         if len(geometries) != len(images):
-            raise WireError(f"{len(images)} pictures, but {len(geometries)} geometries")
+            raise WireError(f"{len(images)} images, but {len(geometries)} geometries")
         for image in images:
             self._codec.check(image)
         return [ResizedImage(*pair) for pair in zip(images, geometries, strict=True)], options
@@ -169,7 +173,7 @@ _Instant = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 
 
 class _Info(msgspec.Struct, frozen=True, array_like=True):
-    """Carries a FrameInfo. Its times are arguments of the operator and mean nothing to the peer."""
+    """A serialized FrameInfo. Its times are passed to the operator; the peer does not use them."""
 
     sequence: _Count
     incarnation: _Count
@@ -182,8 +186,11 @@ class _Info(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Frame(msgspec.Struct, frozen=True, array_like=True):
-    """Says that the next picture is the argument number *at*: a whole frame, or, of a frame of
-    *size* (height, width), the part within *box* (x1, y1, x2, y2)."""
+    """Marks the next image as argument number *at*.
+
+    The image is a whole frame, or the region *box* (x1, y1, x2, y2) of a frame of *size* (height,
+    width).
+    """
 
     at: Annotated[int, msgspec.Meta(ge=0, lt=MAX_PICTURES)]
     colour: Literal["BGR", "RGB", "GRAY"]
@@ -192,7 +199,7 @@ class _Frame(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Arguments(msgspec.Struct, frozen=True, array_like=True):
-    """Carries a call's arguments; *values* are those that are not frames, in order, packed."""
+    """A call's serialized arguments. *values* holds the packed non-frame arguments in order."""
 
     info: _Info
     frames: Annotated[tuple[_Frame, ...], msgspec.Meta(max_length=MAX_PICTURES)]
@@ -203,17 +210,16 @@ _arguments_decoder = msgspec.msgpack.Decoder(_Arguments)
 
 
 class OutgoingCall(OperatorCall):
-    """Holds an operator call with its own copy of the pixels, and its encoded bytes once they
-    exist."""
+    """An operator call with a copy of its pixels, and its encoded bytes once they are available."""
 
     encoded: tuple[str, tuple[EncodedPicture, ...], list[bytes]] | None = None
 
 
 class OperatorCallCodec(GroupCodec):
-    """Encodes calls of a user's operator; each call is a group of its own. Thread-safe.
+    """Encodes calls of a custom operator, one call per group. Thread-safe.
 
-    Of frames among the arguments, the pixels that the operator looks at travel, as pictures do.
-    All other arguments are in one more part behind them.
+    For each frame argument, the region that the operator processes is sent as an image. All other
+    arguments follow in one final part.
     """
 
     def __init__(self, operator: RemoteOperator) -> None:
@@ -250,7 +256,7 @@ class OperatorCallCodec(GroupCodec):
         self, header: GroupHeader, parts: Sequence[bytes | memoryview]
     ) -> tuple[Sequence[Any], Options]:
         if not header.arguments:
-            raise WireError("pictures of a model, where a call of an operator was offered")
+            raise WireError("received model input images, but an operator call was offered")
         *images, packed = parts
         try:
             arguments = _arguments_decoder.decode(packed)
@@ -259,13 +265,13 @@ class OperatorCallCodec(GroupCodec):
         pictures = decode_pictures(images, header.pictures, header.codec)
         frames = arguments.frames
         if len(frames) != len(pictures):
-            raise WireError(f"{len(pictures)} pictures for {len(frames)} arguments")
+            raise WireError(f"{len(pictures)} images for {len(frames)} arguments")
         if sum(math.prod(f.size) for f in frames if f.size) * 3 > _MAX_CALL_FRAME_BYTES:
             raise WireError(f"frames of more than {_MAX_CALL_FRAME_BYTES >> 20} MB in one call")
         views = {f.at: _view(f, picture) for f, picture in zip(frames, pictures, strict=True)}
         count = self._operator.arguments
         if len(views) != len(pictures) or any(at >= count for at in views):
-            raise WireError(f"frames for other arguments than the {count} of the operator")
+            raise WireError(f"the frame positions do not match the operator's {count} arguments")
         others = iter(unpack_values(arguments.values, expected=count - len(views)))
         if not math.isfinite(arguments.info.frame_rate):
             raise WireError("the frame rate is not a number")
@@ -277,7 +283,7 @@ class OperatorCallCodec(GroupCodec):
 def _encode_call(
     call: OutgoingCall, *, exact: bool
 ) -> tuple[str, tuple[EncodedPicture, ...], list[bytes]]:
-    """Returns the pictures' codec, their headers, and the parts. Raises WireError."""
+    """Returns the image codec, the image headers and the parts. Raises WireError."""
     if call.encoded is None:
         frames = [(i, v) for i, v in enumerate(call.values) if isinstance(v, FrameView)]
         others = [value for value in call.values if not isinstance(value, FrameView)]
@@ -310,8 +316,8 @@ def _frame(at: int, view: FrameView) -> _Frame:
 
 def _view(frame: _Frame, pixels: NDArray[np.uint8]) -> FrameView:
     if (pixels.ndim == 2) != (frame.colour == "GRAY") or pixels.shape[2:] not in ((), (3,)):
-        raise WireError(f"a picture of shape {pixels.shape} cannot be {frame.colour}")
-    image = pixels.view()  # the array itself may be used again by the decoder
+        raise WireError(f"an image of shape {pixels.shape} cannot be {frame.colour}")
+    image = pixels.view()  # the decoder may reuse the array itself
     if frame.box is not None:
         x1, y1, x2, y2 = frame.box
         if (
@@ -320,7 +326,7 @@ def _view(frame: _Frame, pixels: NDArray[np.uint8]) -> FrameView:
             or y2 > frame.size[0]
             or x2 > frame.size[1]
         ):
-            raise WireError("a part of a frame that lies outside of it")
+            raise WireError("a region lies outside its frame")
         image = np.zeros((*frame.size, *pixels.shape[2:]), np.uint8)
         image[y1:y2, x1:x2] = pixels
     image.flags.writeable = False
@@ -331,7 +337,7 @@ _Time = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class _Provenance(msgspec.Struct, frozen=True, array_like=True):
-    """Says what made the values, and how long each step took there, in ns."""
+    """The execution that produced the values, and the duration of each step in ns."""
 
     execution: Execution
     queue: _Time = 0
@@ -344,9 +350,9 @@ _provenance_decoder = msgspec.msgpack.Decoder(_Provenance)
 
 
 def pack_outcome(outcome: Outcome, execution: Execution, codec: str) -> tuple[bytes, bytes]:
-    """Packs the values and the provenance of a peer's group that was run here.
+    """Packs the values and provenance of a peer's group that ran on this node.
 
-    codec: that of the group's pictures. Raises WireError if a value cannot travel.
+    *codec* is the codec of the group's images. Raises WireError if a value cannot be sent.
     """
     assert outcome.values is not None
     way = None if codec == RAW else f"{codec}, decoded by {jpeg_library()}"
@@ -364,15 +370,15 @@ def unpack_outcomes(
     *,
     wire_ns: int,
 ) -> list[Outcome]:
-    """Returns a peer's answer as the outcomes of *requests*, which had *counts* pictures each.
+    """Converts a peer's response to the outcomes of *requests*, which had *counts* images each.
 
-    wire_ns: the time that the group and the answer spent on the way. Raises WireError.
+    *wire_ns* is the transfer time of the group and the response. Raises WireError.
     """
     values = iter(unpack_values(body, expected=sum(counts)))
     try:
         made = _provenance_decoder.decode(provenance)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise WireError(f"malformed provenance of an answer: {error}") from None
+        raise WireError(f"malformed provenance in a response: {error}") from None
     execution = made.execution
     if execution.codec is not None:
         way = f"{execution.codec}, coded by {jpeg_library()}"[:256]

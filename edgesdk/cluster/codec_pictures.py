@@ -1,11 +1,11 @@
-"""Describes a frame group in a header, and encodes its pictures as JPEG, or raw for exact results.
+"""The frame group header, and image encoding: JPEG, or raw pixels for exact results.
 
-Headers are msgpack arrays whose order of fields is frozen: a later version appends, and unknown
-trailing fields are ignored, so that two versions can talk during an upgrade.
+Headers are msgpack arrays with a fixed field order. Later versions append fields, and unknown
+trailing fields are ignored, which allows rolling upgrades.
 
-Pictures come resized to the model's input, so that no byte travels that the model does not see.
-simplejpeg codes where it is installed, else OpenCV (musl and 32-bit ARM have no wheel; two to three
-times slower). The two may differ in the last bit of a pixel.
+Images are already resized to the model's input, so no unused pixels are sent. They are encoded with
+simplejpeg if it is installed (there is no wheel for musl or 32-bit ARM), and otherwise with OpenCV,
+which is two to three times slower. The two may differ in the lowest bit of a pixel.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ MAX_SIDE = 1 << 14
 
 RAW = "raw"
 DEFAULT_CODEC = "jpeg-95"
-"""Average precision of detectors of 300 x 300 stays as it is with raw pictures (docs/cluster.md);
-at 90 one of two lost 0.010. Higher qualities cost half as many bytes again and gain nothing."""
+"""At this quality, 300 x 300 detectors have the same average precision as with raw images
+(docs/cluster.md). At 90, one of two lost 0.010. Higher qualities add 50 % more bytes for no gain.
+"""
 
 _SMALL = 32 << 10
 MAX_DECODED_BYTES = 64 << 20
 
-# Memory of decoded pictures that is used again: two groups of four for a detector.
+# Reusable buffers for decoded images: enough for two groups of four detector inputs.
 _POOL_BYTES = 3 << 20
 _buffers: list[NDArray[np.uint8]] = []
 _buffers_lock = threading.Lock()
@@ -65,9 +66,9 @@ _Side = Annotated[int, msgspec.Meta(ge=1, le=MAX_SIDE)]
 
 
 class EncodedPicture(msgspec.Struct, frozen=True, array_like=True):
-    """Describes one picture of a group: u8, *height* x *width* x *channels*; 0 channels is H x W.
+    """One image of a group: u8, *height* x *width* x *channels*, or H x W if *channels* is 0.
 
-    *size* is its bytes in the payload, compressed or raw; pictures follow one another there.
+    *size* is its length in the payload, compressed or raw. Images are stored back to back.
     """
 
     height: _Side
@@ -77,12 +78,12 @@ class EncodedPicture(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupHeader(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a frame group: the origin's id of it, for which model, how it is encoded.
+    """The header of a frame group: its id at the origin, its model and its encoding.
 
-    *model* is the key of the card or of the user's operator; *variant* the execution key that is
-    asked for, or 0 (all u64). *codec*: see :func:`choose_codec`.
-    *reading* places results in the frames (:func:`edgesdk.models.wire.pack_reading`). A call of a
-    user's operator has *arguments* bytes behind its pictures, of which it may have none.
+    *model* is the key of the card or custom operator, and *variant* is the requested execution key
+    or 0 (all u64). For *codec*, see :func:`choose_codec`. *reading* maps results to frame
+    coordinates (:func:`edgesdk.models.wire.pack_reading`). A custom operator call has *arguments*
+    bytes after its images, and may have no images.
     """
 
     group: Annotated[int, msgspec.Meta(ge=0)]
@@ -100,7 +101,7 @@ class GroupHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 def split(payload: bytes | memoryview, sizes: Sequence[int]) -> list[memoryview]:
-    """Returns the parts of *payload* as views; the caller has compared *sizes* with its length."""
+    """Splits *payload* into views. The caller must have checked *sizes* against its length."""
     parts, at, whole = [], 0, memoryview(payload)
     for size in sizes:
         parts.append(whole[at : at + size])
@@ -114,14 +115,16 @@ class _Jpeg(NamedTuple):
 
     @property
     def subsampling(self) -> str:
-        """Returns the colour resolution: halved below quality 90 only, since it costs a detector of
-        300 x 300 one box in twenty on a street scene."""
+        """Returns the chroma subsampling, which is used only below quality 90.
+
+        On a street scene, subsampling costs a 300 x 300 detector one detection in twenty.
+        """
         return "444" if self.quality >= 90 else "420"
 
 
 @cache
 def jpeg_library() -> str:
-    """Returns the name and version of the JPEG library here: others give other pixels."""
+    """Returns the JPEG library's name and version, which affect the decoded pixels."""
     name = "opencv-contrib-python-headless" if _simplejpeg() is None else "simplejpeg"
     try:
         return f"{name} {version(name)}"
@@ -130,10 +133,10 @@ def jpeg_library() -> str:
 
 
 def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
-    """Returns the codec for pictures of *raw_bytes* each, with channels in the order *colour*.
+    """Returns the codec for images of *raw_bytes* each, with channel order *colour*.
 
-    ``raw`` for *exact* results and for small pictures (crops for a classifier), where coding costs
-    more than it saves; else ``jpeg-QUALITY``, with ``-bgr`` behind it for channels in that order.
+    The codec is ``raw`` for *exact* results and for small images (classifier crops), where encoding
+    costs more than it saves. Otherwise it is ``jpeg-QUALITY``, with the suffix ``-bgr`` for BGR.
     """
     if exact or raw_bytes <= _SMALL:
         return RAW
@@ -143,23 +146,23 @@ def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
 def encode_pictures(
     pictures: Sequence[NDArray[np.uint8]], codec: str = DEFAULT_CODEC
 ) -> tuple[tuple[EncodedPicture, ...], list[bytes]]:
-    """Encodes *pictures*; returns a description and the bytes of each.
+    """Encodes *pictures* and returns the description and bytes of each. Thread-safe.
 
-    pictures: u8, H x W x 3 (channels in the order that *codec* says), H x W x 1 or H x W. They are
-    read, not kept. Thread-safe.
+    The images are u8 with shape H x W x 3 (in the channel order of *codec*), H x W x 1 or H x W.
+    They are not modified or retained.
 
-    Raises ValueError for a picture of another kind, WireError for an unknown codec.
+    Raises ValueError for any other type or shape, and WireError for an unknown codec.
     """
     jpeg = None if codec == RAW else _jpeg_of(codec)
     if not 0 < len(pictures) <= MAX_PICTURES:
-        raise ValueError(f"a group has 1 to {MAX_PICTURES} pictures, not {len(pictures)}")
+        raise ValueError(f"a group must have 1 to {MAX_PICTURES} images, not {len(pictures)}")
     headers = []
     for p in pictures:
         height, width, channels = (*p.shape, 0)[:3] if p.ndim in (2, 3) else (0, 0, 0)
         if p.dtype != np.uint8 or not p.size or channels not in (0, 1, 3):
-            raise ValueError(f"a picture is u8 H x W or H x W x C, not {p.dtype} {p.shape}")
+            raise ValueError(f"an image must be u8 H x W or H x W x C, not {p.dtype} {p.shape}")
         if max(height, width) > MAX_SIDE:
-            raise ValueError(f"a picture of shape {p.shape} cannot be sent")
+            raise ValueError(f"an image of shape {p.shape} cannot be sent")
         headers.append((height, width, channels))
     if jpeg is None:
         parts = [p.tobytes() for p in pictures]
@@ -172,20 +175,20 @@ def encode_pictures(
 def decode_pictures(
     parts: Sequence[bytes | memoryview], pictures: Sequence[EncodedPicture], codec: str
 ) -> list[NDArray[np.uint8]]:
-    """Decodes *parts*, one of each of *pictures*. Thread-safe.
+    """Decodes *parts*, one for each entry of *pictures*. Thread-safe.
 
-    Each array is the caller's own; its memory is used again once the last reference is gone. Sizes
-    are compared from the first bytes of each part, before a decoder sees any of it. Only baseline
-    JPEG is taken: a progressive one of few bytes may keep a decoder busy for seconds.
+    The caller owns the returned arrays; their memory is reused once the last reference is gone.
+    Each part's dimensions are checked from its header before it is decoded. Only baseline JPEG is
+    accepted, because a small progressive JPEG can keep a decoder busy for seconds.
 
-    Raises WireError for a part that is damaged or not the picture that was announced.
+    Raises WireError if a part is damaged or does not match its description.
     """
     jpeg = None if codec == RAW else _jpeg_of(codec)
     if len(parts) != len(pictures):
-        raise WireError(f"{len(parts)} parts for {len(pictures)} pictures")
+        raise WireError(f"{len(parts)} parts for {len(pictures)} images")
     shapes = [_shape_of(picture) for picture in pictures]
     if sum(math.prod(shape) for shape in shapes) > MAX_DECODED_BYTES:
-        raise WireError(f"pictures of more than {MAX_DECODED_BYTES >> 20} MB in one group")
+        raise WireError(f"images of more than {MAX_DECODED_BYTES >> 20} MB in one group")
     pairs = list(zip(parts, shapes, strict=True))
     if jpeg is None:
         return [_raw(part, shape) for part, shape in pairs]
@@ -196,7 +199,7 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
     """Reads height, width and components from the header of a baseline JPEG. Raises WireError."""
     view = memoryview(data)
     if bytes(view[:2]) != b"\xff\xd8":
-        raise WireError("invalid JPEG: wrong first bytes")
+        raise WireError("invalid JPEG: wrong signature")
     at = 2
     while at + 4 <= len(view):
         if view[at] != 0xFF:
@@ -218,19 +221,22 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
         if length < 2 or marker in (0xD9, 0xDA):
             break
         at += 2 + length
-    raise WireError("invalid JPEG: no size in it")
+    raise WireError("invalid JPEG: the header has no size")
 
 
 def _jpeg_of(codec: str) -> _Jpeg:
     found = _NAME.fullmatch(codec)
     if found is None:
-        raise WireError(f"unknown codec {codec[:32]!r}; there are raw and jpeg-1 to jpeg-100")
+        raise WireError(f"unknown codec {codec[:32]!r}; expected raw or jpeg-1 to jpeg-100")
     return _Jpeg(int(found["quality"]), "BGR" if found["bgr"] else "RGB")
 
 
 def _each(call: Callable[[_Item], _Done], items: Sequence[_Item]) -> list[_Done]:
-    """Applies *call* to each of *items*, in parallel if a core is free: the JPEG codec releases the
-    GIL. What no helper has begun is done here, so with all cores busy they cost nothing."""
+    """Applies *call* to each of *items*, in parallel if a core is free.
+
+    The JPEG codec releases the GIL. The calling thread processes every item that no pool thread has
+    started, so the pool adds no delay when all cores are busy.
+    """
     helpers = [_pool().submit(call, item) for item in items[1:]]
     done = [call(items[0])]
     for item, helper in zip(items[1:], helpers, strict=True):
@@ -245,17 +251,16 @@ def _pool() -> ThreadPoolExecutor:
 
 def _shape_of(picture: EncodedPicture) -> tuple[int, ...]:
     if picture.channels not in (0, 1, 3):
-        raise WireError(f"a picture of {picture.channels} channels")
+        raise WireError(f"unsupported image with {picture.channels} channels")
     plane = (picture.height, picture.width)
     return (*plane, picture.channels) if picture.channels else plane
 
 
 def _buffer(shape: tuple[int, ...]) -> NDArray[np.uint8]:
-    """Returns memory for a picture, used again where possible: first touches of fresh memory cost
-    a fifth of decoding into it."""
+    """Returns an image buffer, reused if possible: page faults add a fifth to decoding time."""
     with _buffers_lock:
         for buffer in _buffers:
-            # 3: the list's reference, the loop's and the argument of getrefcount itself
+            # Three references: the list, the loop variable and getrefcount's argument.
             if buffer.shape == shape and sys.getrefcount(buffer) == 3:
                 return buffer
         fresh = np.empty(shape, np.uint8)
@@ -268,7 +273,7 @@ def _buffer(shape: tuple[int, ...]) -> NDArray[np.uint8]:
 
 def _raw(part: bytes | memoryview, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     if len(part) != math.prod(shape):
-        raise WireError(f"{len(part)} bytes for a raw picture {shape}")
+        raise WireError(f"{len(part)} bytes do not match a raw image of shape {shape}")
     pixels = _buffer(shape)
     np.copyto(pixels, np.frombuffer(part, np.uint8).reshape(shape))
     return pixels
@@ -294,7 +299,7 @@ def _encoded(pixels: NDArray[np.uint8], jpeg: _Jpeg) -> bytes:
     options = [cv2.IMWRITE_JPEG_QUALITY, jpeg.quality, cv2.IMWRITE_JPEG_SAMPLING_FACTOR, factor]
     good, coded = cv2.imencode(".jpg", pixels, options)
     if not good:
-        raise ValueError(f"a picture of shape {pixels.shape} could not be coded")
+        raise ValueError(f"cannot encode an image of shape {pixels.shape}")
     return coded.tobytes()
 
 
@@ -312,7 +317,7 @@ def _decoded(part: bytes | memoryview, shape: tuple[int, ...], jpeg: _Jpeg) -> N
     except Exception as error:
         raise WireError(f"a damaged JPEG: {error}") from None
     if pixels.size != math.prod(shape):
-        raise WireError(f"a JPEG that became {pixels.shape}, not {shape}")
+        raise WireError(f"a JPEG decoded to shape {pixels.shape}, not {shape}")
     return np.asarray(pixels, np.uint8).reshape(shape)
 
 

@@ -1,4 +1,4 @@
-"""Asks peers what they can do for other programs, such as Frigate, and answers them that."""
+"""Exchanges with peers which models and capacity they offer to NVRs such as Frigate."""
 
 from __future__ import annotations
 
@@ -49,10 +49,11 @@ class DetectionPool:
         self._view_of, self._next_ns = -1, 0
 
     def boxes(self, models: Sequence[str]) -> list[BoxView]:
-        """Asks all peers what they can do for other programs, and to have *models*.
+        """Queries the detection capacity of all peers, and asks them to load *models*.
 
-        models: digests of cards that this node's clients need now: a peer that lacks one fetches
-        it from here, and loads it where it has room. One that does not answer says so by ``away``.
+        *models* are the digests of the cards that this node's clients need. A peer that lacks one
+        fetches it from this node and loads it if there is capacity. A peer that does not respond is
+        marked ``away``.
         """
         peers = list(self._peers.values())
         if not peers:
@@ -69,7 +70,7 @@ class DetectionPool:
             return BoxView(name=peer.node_id, away=str(error))
 
     def answer(self, caller: Caller, body: Any) -> Any:
-        """Tells *caller* what this node can do, and begins to load the models that it names."""
+        """Returns this node's capacity, and starts loading the models that *caller* names."""
         try:
             wanted = convert(body, _Wanted)
         except ValidationError as error:
@@ -80,8 +81,10 @@ class DetectionPool:
         return to_builtins(self._node.inference.box())
 
     def view(self) -> PoolView | None:
-        """Returns the pool as the peer knows it that detects for other programs; None until one has
-        answered. Never blocks: who looks again gets what was asked for meanwhile."""
+        """Returns the pool as seen by the peer that serves NVRs, or None until one has responded.
+
+        Never blocks: it refreshes in the background, and a later call returns the result.
+        """
         now = time.monotonic_ns()
         with self._lock:
             ask = now >= self._next_ns

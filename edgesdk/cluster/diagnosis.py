@@ -1,7 +1,7 @@
-"""Finds what keeps this machine from its cluster, for ``edgesdk doctor``.
+"""Cluster connectivity checks for ``edgesdk doctor``.
 
-Every test is harmless to a running agent: it takes no port of it, and ends no connection. What
-nodes do to each other is tested by letting two of them do it, with the parts that ship.
+The checks are safe beside a running agent: they neither use its ports nor close its connections.
+Node-to-node communication is tested between two instances of the production transport.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class PeerReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk doctor --cluster BUNDLE --json`` prints. ready: no check failed."""
+    """The output of ``edgesdk doctor --cluster BUNDLE --json``. *ready*: no check failed."""
 
     schema: Literal[1] = 1
     command: Literal["doctor --cluster"] = "doctor --cluster"
@@ -69,9 +69,9 @@ def diagnose(
     look_seconds: float = _LOOK_SECONDS,
     root: Path = Path("/"),
 ) -> ClusterDoctorDocument:
-    """Looks at the bundle, this machine, and every peer given or discovered; raises no EdgeError.
+    """Checks the bundle, this machine, and every given or discovered peer. Raises no EdgeError.
 
-    look_seconds: how long to wait for discovery. root: where ``proc`` is looked for.
+    *look_seconds* is the discovery time. *root* is the directory that contains ``proc``.
     """
     from edgesdk import __version__
 
@@ -82,7 +82,7 @@ def diagnose(
         credentials = Credentials.load(bundle)
         checks += [_bundle(credentials, datetime.now(timezone.utc)), _transport(credentials)]
     except BundleError as error:
-        step = "" if Path(bundle).exists() else "edgesdk cluster add NAME makes one"
+        step = "" if Path(bundle).exists() else "create a bundle with: edgesdk cluster add NAME"
         checks.append(Check("bundle", "broken", str(error), step))
     checks += [*_multicast(), *_congestion(root)]
     if credentials is not None:
@@ -106,17 +106,20 @@ def _bundle(credentials: Credentials, now: datetime) -> Check:
     left = credentials.expires - now
     detail = (
         f"{credentials.role} {credentials.node_id}, number {credentials.number}, of cluster "
-        f"{credentials.fingerprint[:16]}; until {credentials.expires:%Y-%m-%d} ({left.days} days); "
-        f"revocation list {credentials.revocations.number}"
+        f"{credentials.fingerprint[:16]}; valid until {credentials.expires:%Y-%m-%d} ({left.days} "
+        f"days); revocation list {credentials.revocations.number}"
     )
     if left >= _SOON:
         return Check("bundle", "ok", detail)
-    step = f"edgesdk cluster rotate {credentials.node_id}, then put the new bundle here"
+    step = (
+        f"run edgesdk cluster rotate {credentials.node_id}, then install the new bundle on this "
+        "node"
+    )
     return Check("bundle", "limited", detail, step)
 
 
 def _transport(credentials: Credentials) -> Check:
-    """Tests whether a node with this bundle can talk to itself, by what nodes use between them."""
+    """Tests whether a node with this bundle can connect to itself over the cluster transport."""
     try:
         transport = Transport(credentials, ("127.0.0.1", 0))
         with contextlib.closing(transport):
@@ -124,23 +127,25 @@ def _transport(credentials: Credentials) -> Check:
             transport.test_itself()
     except ClusterError as error:
         return Check("transport", "broken", str(error))
-    return Check("transport", "ok", "a node on this machine can talk to itself")
+    return Check("transport", "ok", "a loopback connection on this machine works")
 
 
 def _multicast() -> Iterator[Check]:
     """Checks whether a multicast datagram sent by each interface is received on it."""
     networks = [n for n in local_networks() if not n.is_loopback]
     if not networks:
-        detail = "this machine has no IPv4 address but loopback"
-        yield Check("network", "missing", detail, "connect it (ip address shows the addresses)")
+        detail = "this machine has only a loopback IPv4 address"
+        yield Check(
+            "network", "missing", detail, "connect it to the network (check with: ip address)"
+        )
     for network in networks:
         name = f"multicast on {network.ip}"
         if problem := _multicast_on(str(network.ip)):
-            detail = f"{problem}; discovery does not work here, seeds do"
+            detail = f"{problem}; discovery does not work on this interface, but seeds do"
             step = '[cluster] seeds = ["HOST:PORT"], or allow multicast on this interface'
             yield Check(name, "limited", detail, step)
         else:
-            yield Check(name, "ok", "sent and heard")
+            yield Check(name, "ok", "sent and received")
 
 
 def _multicast_on(address: str) -> str:
@@ -159,11 +164,11 @@ def _multicast_on(address: str) -> str:
             mouth.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, local)
             mouth.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
             mouth.sendto(word, (_GROUP, ear.getsockname()[1]))
-            return "" if ear.recv(100) == word else "another datagram was heard"
+            return "" if ear.recv(100) == word else "an unexpected datagram was received"
     except TimeoutError:
-        return "a multicast datagram that was sent is not heard"
+        return "the multicast test datagram was not received"
     except OSError as error:
-        return f"multicast fails: {error.strerror}"
+        return f"multicast failed: {error.strerror}"
 
 
 def _congestion(root: Path) -> Iterator[Check]:
@@ -172,8 +177,8 @@ def _congestion(root: Path) -> Iterator[Check]:
         detail, step = used, ""
         if used != "bbr":
             detail += (
-                "; over Wi-Fi that loses 1 % of its packets, bbr carried 500 KB in 54 ms where "
-                "reno took 376"
+                "; on Wi-Fi with 1 % packet loss, bbr transferred 500 KB in 54 ms and reno in "
+                "376 ms"
             )
             step = "on Wi-Fi: sysctl -w net.ipv4.tcp_congestion_control=bbr"
         yield Check("TCP congestion control", "ok", detail, step)
@@ -190,15 +195,16 @@ def _peers(
         names = ", ".join(sorted(node.node_id for node in found))
         return reports, Check("discovery", "ok", f"found {names}")
     cause: Cause | None = None
-    detail = f"no other node of this cluster was heard within {look_seconds:g} s"
+    detail = f"no other node of this cluster was discovered within {look_seconds:g} s"
     step = (
-        "is an agent running on another node, on this LAN? does the switch or access point pass "
-        "multicast? else give [cluster] seeds, and doctor --peer HOST:PORT"
+        "check that an agent is running on another node in this LAN and that the switch or "
+        "access point forwards multicast; otherwise set [cluster] seeds and run doctor --peer "
+        "HOST:PORT"
     )
     if strangers:
         cause = "another cluster"
         names = ", ".join(f"{s.node_id} ({s.cluster})" for s in strangers[:8])
-        detail = f"only nodes of another cluster were heard: {names}; this one's is "
+        detail = f"only nodes of another cluster were discovered: {names}; this cluster is "
         detail += credentials.fingerprint[:16]
         step = _STEPS[cause]
     return reports, Check("discovery", "limited", detail, step, cause=cause)
@@ -234,10 +240,10 @@ def _peer(
 
 
 def check_two_nodes(seconds: float = 10.0) -> str:
-    """Lets two nodes of a cluster made for it meet, exchange a message and a frame group.
+    """Connects two nodes of a temporary cluster, and exchanges a message and a frame group.
 
-    Both run in this process, on loopback. Returns a sentence on what worked. Raises ClusterError
-    that says which step failed and why, within *seconds* for each step.
+    Both nodes run in this process, on loopback. Returns a summary. Each step may take *seconds*.
+    Raises ClusterError, which names the failed step and the cause.
     """
     events: queue.SimpleQueue[Any] = queue.SimpleQueue()
     began = time.monotonic()
@@ -255,7 +261,7 @@ def check_two_nodes(seconds: float = 10.0) -> str:
                 return events.get(timeout=seconds)
             except queue.Empty:
                 causes = "; ".join(str(failure.error) for failure in one.failures())
-                told = f"{step} fails: no answer within {seconds:g} s{causes and f' ({causes})'}"
+                told = f"{step} failed: no response within {seconds:g} s{causes and f' ({causes})'}"
                 raise ClusterError(told) from None
 
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-"))
@@ -282,22 +288,24 @@ def check_two_nodes(seconds: float = 10.0) -> str:
         )
         outcome = result_of("sending a frame group")
         if not isinstance(outcome, Reply):
-            raise ClusterError(f"sending a frame group fails: {outcome.reason}: {outcome.message}")
+            raise ClusterError(f"sending a frame group failed: {outcome.reason}: {outcome.message}")
         if not same or outcome.body != picture[:8]:
-            raise ClusterError("two nodes met, but other bytes arrived than were sent")
+            raise ClusterError(
+                "two nodes connected, but the received data differs from the data sent"
+            )
     took = time.monotonic() - began
-    return f"two nodes met, exchanged a message and a frame group, in {took:.1f} s"
+    return f"two nodes connected and exchanged a message and a frame group in {took:.1f} s"
 
 
 _STEPS: dict[Cause, str] = {
-    "another cluster": "give both nodes bundles that one operator made: edgesdk cluster add NAME",
-    "expired": "edgesdk cluster rotate NAME, and put the new bundle on the node",
+    "another cluster": "issue both bundles from the same cluster CA: edgesdk cluster add NAME",
+    "expired": "run edgesdk cluster rotate NAME and install the new bundle on the node",
     "clock": "set both clocks: timedatectl set-ntp true",
-    "removed": "edgesdk cluster add NAME makes it a member again",
-    "not listening": "start edgesdk agent there; compare its [cluster] listen",
-    "unreachable": "is it on this network? ping it; open TCP of its [cluster] listen",
-    "silent": "open TCP of its [cluster] listen in the firewalls on both sides",
-    "protocol": "something else uses that port: compare its [cluster] listen",
+    "removed": "add the node again: edgesdk cluster add NAME",
+    "not listening": "start edgesdk agent on that node and check its [cluster] listen address",
+    "unreachable": "ping the node, and open the TCP port of its [cluster] listen address",
+    "silent": "open the TCP port of its [cluster] listen address in the firewalls on both sides",
+    "protocol": "another program uses that port: check the node's [cluster] listen address",
 }
 
 
@@ -305,5 +313,7 @@ def _clock(ahead: float) -> Check:
     detail = f"{abs(ahead):.3f} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
     if abs(ahead) < _CLOCK_SECONDS:
         return Check("clock", "ok", detail)
-    detail += ": captured times of the two do not compare, and certificates may be judged wrongly"
+    detail += (
+        ": capture times of the two nodes are not comparable, and certificate validation may fail"
+    )
     return Check("clock", "limited", detail, "set both clocks: timedatectl set-ntp true")

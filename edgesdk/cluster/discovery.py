@@ -1,10 +1,11 @@
-"""Finds nodes on the LAN by multicast DNS.
+"""Discovers nodes on the LAN with multicast DNS.
 
-What is found is a hint only: certificates decide who is a member.
+A discovered address is only a hint: membership is decided by certificates.
 
-A node announces ``_edgesdk._tcp``; its TXT record says version, node id, the cluster's fingerprint
-and the port, never load, models or secrets. Multicast DNS does not notice a crash, and the library
-does not notice that an address has changed: this watches the addresses, and restarts it then.
+A node announces ``_edgesdk._tcp``. Its TXT record contains the version, node id, cluster
+fingerprint and port, but never load, models or secrets. Multicast DNS does not detect crashes. The
+library does not detect address changes either, so this module monitors the local addresses and
+restarts it when they change.
 """
 
 from __future__ import annotations
@@ -49,8 +50,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DiscoveredNode:
-    """Describes a node by what it claims to be; *cluster* is the first 16 digits of its cluster's
-    fingerprint, *addresses* are those to try, best first."""
+    """A node's unverified announcement.
+
+    *cluster* is the first 16 digits of its cluster's fingerprint. *addresses* are sorted best
+    first.
+    """
 
     cluster: str
     node_id: str
@@ -60,11 +64,11 @@ class DiscoveredNode:
 
 
 class Discovery:
-    """Announces this node and reports others of its cluster, on threads of its own.
+    """Announces this node and discovers the others of its cluster, on background threads.
 
-    listen, port: where this node's transport listens; with *port* None it only looks for others.
-    found: called with each node that is seen, on any of this object's threads, and again every
-    15 s, since a peer that was lost may be back. Callers ignore those that they are connected with.
+    *listen* and *port* are the transport's address. With *port* None, the node only browses.
+    *found* is called on any of these threads for each discovered node, and again every 15 s because
+    a lost peer may be back. Callers should ignore nodes that are already connected.
     """
 
     def __init__(
@@ -134,10 +138,8 @@ class Discovery:
             return wanted
         except Exception as error:
             said = f"{', '.join(addresses)}: {error}"
-            if said != self._failed:  # it is tried again at every look
-                log.warning(
-                    "nodes cannot be discovered on %s; [cluster] seeds work all the same", said
-                )
+            if said != self._failed:  # retried at every poll
+                log.warning("discovery is unavailable on %s; use [cluster] seeds instead", said)
             self._failed = said
             return ()
 
@@ -147,7 +149,7 @@ class Discovery:
             self._session = None
 
     def announcement(self, addresses: tuple[str, ...]) -> ServiceInfo | None:
-        """Returns this node's service record; None if it only looks."""
+        """Returns this node's service record, or None if it only browses."""
         from zeroconf import ServiceInfo
 
         if self._port is None:
@@ -184,7 +186,7 @@ class Discovery:
         try:
             self._found(node)
         except Exception:
-            log.exception("discovery's listener failed")
+            log.exception("the discovery listener failed")
 
 
 class _Session:
@@ -211,7 +213,7 @@ class _Session:
         try:
             self._zeroconf.close()
         except Exception as error:
-            log.debug("discovery's end: %s", error)
+            log.debug("error while stopping discovery: %s", error)
 
     def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any) -> None:
         """Handles a change that the library reports, on its event loop. Added and Updated come in
@@ -232,8 +234,11 @@ class _Session:
         asyncio.run_coroutine_threadsafe(work, loop)
 
     async def _announce(self, announcement: ServiceInfo) -> None:
-        """Announces this node three times within half a second, in the background. The usual 250 ms
-        of probing for name conflicts is left out: names hold the cluster's fingerprint."""
+        """Announces this node three times within half a second, in the background.
+
+        The usual 250 ms probe for name conflicts is skipped, because names include the cluster's
+        fingerprint.
+        """
         try:
             await (
                 await self._zeroconf.async_register_service(
@@ -242,7 +247,7 @@ class _Session:
             )
         except Exception as error:
             log.warning(
-                "other nodes cannot discover this one: %s; [cluster] seeds work all the same", error
+                "other nodes cannot discover this node: %s; use [cluster] seeds instead", error
             )
 
     async def _resolve(self, name: str) -> None:
@@ -280,7 +285,7 @@ def read_txt(properties: Mapping[bytes, bytes | None]) -> DiscoveredNode | None:
 def browse(
     credentials: Credentials, seconds: float
 ) -> tuple[list[DiscoveredNode], list[DiscoveredNode]]:
-    """Looks for *seconds*; returns the nodes of *credentials*'s cluster, and those of others."""
+    """Browses for *seconds*. Returns the nodes of this cluster, and those of other clusters."""
     looking = Discovery(credentials, "0.0.0.0", None, found=lambda node: None)  # noqa: S104
     looking.start()
     threading.Event().wait(seconds)
@@ -320,10 +325,10 @@ def addresses_to_use(listen: str, networks: Iterable[Network]) -> tuple[str, ...
 
 
 def address_for_others(listen: str = "0.0.0.0") -> str:  # noqa: S104
-    """Returns the address at which other machines reach what listens at *listen* here.
+    """Returns the address at which other machines can reach a server bound to *listen*.
 
-    For 0.0.0.0 that of the default route: containers and virtual machines have networks of their
-    own on a machine, which no other one sees.
+    For 0.0.0.0 it is the address of the default route, because the networks of containers and
+    virtual machines are not reachable from outside.
     """
     usable = addresses_to_use(listen, local_networks()) or (listen,)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
@@ -369,7 +374,7 @@ def pack_address(address: tuple[str, int]) -> bytes:
 
 
 def unpack_address(data: bytes) -> tuple[str, int] | None:
-    """Unpacks what :func:`pack_address` packed; None if it is not an address."""
+    """Reverses :func:`pack_address`. Returns None for invalid data."""
     if len(data) != _IPV4.size:
         return None
     host, port = _IPV4.unpack(data)

@@ -1,7 +1,8 @@
-"""Tells the nodes that see the next places who has just left this node's views.
+"""Sends the identities that left this node's cameras to the nodes likely to see them next.
 
-Embeddings travel, pictures do not. Where an application identifies on both nodes, the one that is
-told forgets at the same time as the one that tells; others answer that they do not know it.
+Only embeddings are sent, never images. If the application runs re-identification on both nodes, an
+identity expires on the receiver at the same time as on the sender. Other nodes reply that the
+application is unknown.
 """
 
 from __future__ import annotations
@@ -30,8 +31,7 @@ _Seconds = Annotated[float, Meta(ge=0, le=86400)]
 
 
 class _Departed(msgspec.Struct, frozen=True, array_like=True):
-    """Describes somebody who left *camera* so many *seconds* ago. embeddings: float16,
-    little-endian."""
+    """A person who left *camera* *seconds* ago. *embeddings* are little-endian float16."""
 
     name: Annotated[str, Meta(pattern="^[0-9a-f]{10}$")]
     camera: _Camera
@@ -48,10 +48,10 @@ _Arrived = Annotated[list[tuple[_Camera, _Camera, _Seconds]], Meta(max_length=10
 
 
 class IdentityExchange:
-    """Exchanges who left and who arrived with other nodes, once a second, on a thread of its own.
+    """Exchanges departures and arrivals with other nodes once per second, on its own thread.
 
-    call: runs a function on the dispatcher and waits, see ``FrameDispatcher.call``. ask: calls a
-    peer: verb, body, seconds.
+    call: runs a function on the dispatcher and waits; see ``FrameDispatcher.call``.
+    ask: calls a peer with a verb, a body and a timeout in seconds.
     """
 
     def __init__(
@@ -66,16 +66,18 @@ class IdentityExchange:
         self._thread = threading.Thread(target=self._run, name="identities", daemon=True)
 
     def start(self) -> None:
-        """Begins to tell others."""
+        """Starts the exchange."""
         self._thread.start()
 
     def close(self) -> None:
-        """Tells nobody any more. Idempotent."""
+        """Stops the exchange. Idempotent."""
         self._closed.set()
 
     def answer(self, caller: Caller, body: Any) -> Any:
-        """Remembers whom *caller* tells of, and returns who of its people came here, and how; None
-        where the application does not identify here."""
+        """Stores *caller*'s departures, and returns which of its people arrived here, and how.
+
+        Returns None if the application does not run re-identification on this node.
+        """
         try:
             news = msgspec.convert(body, _News)
             people = [(one, [_unpacked(data) for data in one.embeddings]) for one in news.departed]
@@ -103,7 +105,7 @@ class IdentityExchange:
         return arrived
 
     def tell(self) -> None:
-        """Tells peers who has left since the last time: those only where people went before."""
+        """Sends new departures to the peers with a known transition from that camera."""
         for key in list(self._identities().directories):
             left: list[tuple[_Departed, set[str] | None]] = []
 
@@ -125,13 +127,13 @@ class IdentityExchange:
             self._call(look, _WAIT_S)
             for peer in self._peers() if left else ():
                 wanted = [one for one, nodes in left if nodes is None or peer.node_id in nodes]
-                # Who does not ask for it gets no embedding.
+                # Send embeddings only to peers that run re-identification.
                 identifies = bool(wanted) and self._tell(peer, key, [])
                 for first in range(0, len(wanted) if identifies else 0, _AT_ONCE):
                     self._tell(peer, key, wanted[first : first + _AT_ONCE])
 
     def _tell(self, peer: Peer, key: str, people: list[_Departed]) -> bool:
-        """Tells *peer* of *people*; returns whether the application identifies there."""
+        """Sends *people* to *peer*, and returns whether it runs re-identification."""
         try:
             answer = self._ask(
                 peer,
@@ -141,7 +143,7 @@ class IdentityExchange:
             )
             arrived = msgspec.convert(answer, _Arrived | None)
         except (EdgeError, msgspec.ValidationError) as error:
-            log.debug("%s was not told who left: %s", peer.node_id, error)
+            log.debug("could not send identities to %s: %s", peer.node_id, error)
             return False
 
         def learn() -> None:
@@ -159,7 +161,8 @@ class IdentityExchange:
 
 
 def _packed(person: Person, now_ns: int) -> _Departed:
-    last = max(person.sightings, key=lambda one: one.seen_ns)  # here: else it had been told
+    # Always local, or the person would already have been sent.
+    last = max(person.sightings, key=lambda one: one.seen_ns)
     embeddings = [vector.astype("<f2").tobytes() for vector in person.embeddings]
     seconds = max(0, now_ns - last.seen_ns) / SECOND
     return _Departed(person.name, last.camera, seconds, embeddings)
@@ -168,5 +171,5 @@ def _packed(person: Person, now_ns: int) -> _Departed:
 def _unpacked(data: bytes) -> Any:
     vector = np.frombuffer(data, "<f2").astype(np.float32)
     if not len(vector) or not np.isfinite(vector).all():
-        raise ValueError("an embedding that is empty or not finite")
+        raise ValueError("an embedding is empty or not finite")
     return vector / max(1e-6, float(np.linalg.norm(vector)))

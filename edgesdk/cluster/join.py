@@ -1,11 +1,10 @@
-"""Lets a new box join a cluster by a token that works once.
+"""Adds a node to a cluster with a single-use token.
 
-The machine that holds the cluster's authority prints a token: its address, a fingerprint of the
-authority, and a secret. The joining node connects and checks the authority by the fingerprint. Any
-member has a certificate of that authority, so the inviter also proves that it knows the secret,
-by a MAC over its certificate. Only then does the node send the secret and the public key that it
-has made. It gets a certificate for that key. The private keys of both sides stay where they were
-made.
+The machine that holds the cluster's CA prints a token with its address, the CA's fingerprint and a
+secret. The joining node connects and verifies the CA against the fingerprint. Because every node
+has a certificate from that CA, the inviter also proves that it knows the secret with a MAC over its
+certificate. Only then does the joining node send the secret and its newly generated public key, for
+which it receives a certificate. Private keys never leave either machine.
 """
 
 from __future__ import annotations
@@ -51,15 +50,14 @@ _LENGTH = struct.Struct("!H")
 _HANDSHAKE_S = 5.0
 _AT_ONCE = 8
 _NO_WAY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
-# With 68 bits of entropy a guess in a year of trying is out of the question; this keeps the log and
-# the processor free.
+# Guessing 68 bits of entropy is infeasible anyway. This limit protects the log and the CPU.
 _TRIES, _TRIES_S = 10, 60.0
 
 
 class JoinToken(NamedTuple):
-    """Says where to join, whom to trust there, and proves the invitation.
+    """The inviter's address, the CA to trust there, and the secret that proves the invitation.
 
-    fingerprint: the first ten bytes of the SHA-256 of the authority's certificate.
+    *fingerprint* is the first ten bytes of the SHA-256 of the CA certificate.
     """
 
     host: str
@@ -68,7 +66,7 @@ class JoinToken(NamedTuple):
     secret: bytes
 
     def __str__(self) -> str:
-        """Returns what people copy: ``EDGE-7K3F-...``, letters and digits in groups of four."""
+        """Returns the printed form: ``EDGE-7K3F-...``, letters and digits in groups of four."""
         host = ipaddress.IPv4Address(self.host).packed
         packed = _TOKEN.pack(host, self.port, self.fingerprint, self.secret)
         text = base64.b32encode(packed).decode().rstrip("=")
@@ -86,8 +84,8 @@ class JoinToken(NamedTuple):
             host, port, fingerprint, secret = _TOKEN.unpack(packed)
         except (ValueError, struct.error):
             raise UsageError(
-                "this is not a whole joining token: copy all of what edgesdk serve or edgesdk "
-                f"invite printed, from {_PREFIX}- on"
+                "incomplete join token: copy the whole token that edgesdk serve or edgesdk "
+                f"invite printed, starting with {_PREFIX}-"
             ) from None
         return cls(str(ipaddress.IPv4Address(host)), port, fingerprint, secret)
 
@@ -154,7 +152,7 @@ def _proof(digest: bytes, certificate: bytes) -> bytes:
 
 
 class _Application(msgspec.Struct, frozen=True, array_like=True):
-    """Carries what the joining box sends: secret, the name it would like, its public key in DER."""
+    """A join request: the secret, the preferred name, and the public key in DER."""
 
     secret: Annotated[bytes, msgspec.Meta(min_length=_SECRET_BYTES, max_length=_SECRET_BYTES)]
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=63)]
@@ -162,8 +160,7 @@ class _Application(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Admission(msgspec.Struct, frozen=True, array_like=True):
-    """Carries the answer to the joining box: certificates and revocation list in PEM, members to
-    meet; or why it is refused."""
+    """A join response: certificates and revocation list in PEM and seeds, or a refusal."""
 
     refused: str = ""
     certificate: bytes = b""
@@ -173,11 +170,16 @@ class _Admission(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinServer:
-    """Admits boxes that show a token, on a port that is open only while a token is. Thread-safe.
+    """Admits nodes with a valid token. The port is open only while a token is valid.
 
-    authority: signs. credentials: this node's own, shown to the box. host: tells where boxes
-    reach this machine. port: 0 takes a free one. seeds: addresses of members, ``HOST:PORT``.
-    joined: told the name of each box that was admitted.
+    Thread-safe.
+
+    authority: signs the certificates.
+    credentials: this node's, presented to the joining node.
+    host: provides the address at which other machines reach this one.
+    port: 0 selects a free port.
+    seeds: the addresses of nodes, as ``HOST:PORT``.
+    joined: called with the name of each admitted node.
     """
 
     def __init__(
@@ -225,7 +227,7 @@ class JoinServer:
         except OSError:
             listener = socket.create_server(("0.0.0.0", 0), backlog=_AT_ONCE)  # noqa: S104
             free = listener.getsockname()[1]  # the token names it
-            log.warning("port %d is taken: boxes join on port %d for now", self._port, free)
+            log.warning("port %d is in use: nodes join on port %d instead", self._port, free)
         self._port = listener.getsockname()[1]
         listener.settimeout(1.0)
         self._listener = listener
@@ -265,7 +267,7 @@ class JoinServer:
                 application = msgspec.msgpack.decode(_read(secure), type=_Application)
                 _write(secure, msgspec.msgpack.encode(self._admit(application, host)))
         except (OSError, ValueError, msgspec.DecodeError) as error:
-            log.info("%s tried to join and broke off: %s", host, error)
+            log.info("join attempt from %s was aborted: %s", host, error)
         finally:
             connection.close()
             self._busy.release()
@@ -274,13 +276,13 @@ class JoinServer:
         now = time.monotonic()
         with self._lock:
             if len(self._tries) == _TRIES and now - self._tries[0] < _TRIES_S:
-                return _Admission("too many wrong tokens were tried: wait a minute")
+                return _Admission("too many attempts with a wrong token: wait a minute")
             if not self._invitations.redeem(application.secret, now):
                 self._tries.append(now)
-                log.warning("%s tried to join with a token that is not open", host)
+                log.warning("%s tried to join with an invalid token", host)
                 return _Admission(
-                    "this token was used already, is older than ten minutes or mistyped: edgesdk "
-                    "invite prints another one"
+                    "this token was already used, is older than ten minutes or is mistyped: run "
+                    "edgesdk invite to create a new one"
                 )
         try:
             key = serialization.load_der_public_key(application.public_key)
@@ -298,11 +300,10 @@ class JoinServer:
 
 
 def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
-    """Joins the cluster that made *token* under *name*; returns the addresses of members.
+    """Joins the cluster that issued *token* as *name*, and returns the addresses of its nodes.
 
-    Writes this node's credentials to *bundle*, which must not exist. The name may get a number
-    behind it, where another member has it. Raises JoinError, which says what was answered and
-    what to do.
+    Writes this node's credentials to *bundle*, which must not exist. A number is appended to the
+    name if it is taken. Raises JoinError with the cause and the remedy.
     """
     where = f"{token.host}:{token.port}"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -324,26 +325,26 @@ def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
             admission = msgspec.msgpack.decode(_read(secure), type=_Admission)
     except ConnectionRefusedError:
         raise JoinError(
-            f"nobody answers at {where}: the token was used already, is older than ten minutes or "
-            "mistyped, or edgesdk serve does not run there any more; edgesdk invite prints another "
-            "one there, for each box its own"
+            f"connection to {where} refused: the token was already used, is older than ten "
+            "minutes or is mistyped, or edgesdk serve is no longer running there; run edgesdk "
+            "invite there to create a new token for each node"
         ) from None
     except TimeoutError:
         raise JoinError(
-            f"{where} does not answer: is this machine in the same network, and does a firewall "
-            "there let TCP through?"
+            f"no response from {where}: check that both machines are in the same network and that "
+            "no firewall blocks the TCP port"
         ) from None
     except OSError as error:
         if error.errno in _NO_WAY:
             raise JoinError(
-                f"no way to {where}: {error.strerror}; is the token mistyped, or this machine in "
-                "another network?"
+                f"cannot reach {where}: {error.strerror}; check the token for typos and that both "
+                "machines are in the same network"
             ) from None
-        raise JoinError(f"{where} answers, but not as edgesdk does: {error}") from None
+        raise JoinError(f"{where} did not respond with the edgesdk protocol: {error}") from None
     except msgspec.DecodeError as error:
-        raise JoinError(f"{where} answers, but not as edgesdk does: {error}") from None
+        raise JoinError(f"{where} did not respond with the edgesdk protocol: {error}") from None
     if admission.refused:
-        raise JoinError(f"{where} refuses: {admission.refused}")
+        raise JoinError(f"{where} refused the request: {admission.refused}")
     parts = (admission.certificate, key_pem(key), admission.authority, admission.revoked)
     write_whole(bundle, b"".join(parts))
     try:
@@ -353,7 +354,9 @@ def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
         raise
     if not bytes.fromhex(joined.fingerprint).startswith(token.fingerprint):
         bundle.unlink()
-        raise JoinError(f"{where} issued a certificate of another cluster than the token names")
+        raise JoinError(
+            f"{where} issued a certificate for a different cluster than the one in the token"
+        )
     return admission.seeds
 
 
@@ -372,15 +375,16 @@ def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None
         trusted = False
     if not trusted:
         raise JoinError(
-            f"{token.host}:{token.port} is not the machine that printed this token; nothing was "
-            "told to it. If that machine's address has changed, edgesdk invite prints a new token"
+            f"{token.host}:{token.port} is not the machine that printed this token; the token was "
+            "not sent. If that machine's address has changed, run edgesdk invite to create a new "
+            "token"
         )
     proof = _proof(hashlib.sha256(token.secret).digest(), certificate)
     if _promises_proof(token.secret) and proof not in greeting:
         raise JoinError(
-            "this token was used already or is older than ten minutes, or "
+            "this token was already used or is older than ten minutes, or "
             f"{token.host}:{token.port} is not the machine that printed this token; the token was "
-            "not sent. edgesdk invite prints another one"
+            "not sent. Run edgesdk invite to create a new one"
         )
 
 
@@ -391,7 +395,7 @@ def _write(connection: ssl.SSLSocket, data: bytes) -> None:
 def _read(connection: ssl.SSLSocket) -> bytes:
     (length,) = _LENGTH.unpack(_read_exactly(connection, _LENGTH.size))
     if length > _MAX_MESSAGE:
-        raise OSError(f"a message of {length} bytes")
+        raise OSError(f"a message of {length} bytes is too large")
     return _read_exactly(connection, length)
 
 

@@ -1,6 +1,6 @@
-"""Limits what peers and strangers may cost: rates of messages, and bans of peers that misbehave.
+"""Rate limits for peers and unauthenticated clients, and bans for misbehaving peers.
 
-Pure but for the lock and the log: time is an argument.
+Pure except for locking and logging: time is passed in.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ class _Record:
 
 
 class PeerBanList:
-    """Counts offences of peers, and bans those with too many for a while. Thread-safe.
+    """Counts the offences of peers, and temporarily bans repeat offenders. Thread-safe.
 
-    Messages of a peer are authenticated and whole, so one that cannot be read is its own fault, and
-    so is a flood. who: returns the node id of a number. banned: called with the number of each peer
-    that is banned, without a lock.
+    Messages are authenticated and complete, so a malformed message or a flood is the peer's fault.
+    *who* returns the node id for a number. *banned* is called with each banned peer's number,
+    without a lock held.
     """
 
     def __init__(
@@ -57,9 +57,10 @@ class PeerBanList:
         )
 
     def admits(self, number: int, data: bytes, now_ns: int) -> bool:
-        """Tells whether to read a message of the peer *number*.
+        """Returns whether to process a message from the peer *number*.
 
-        200 a second of each kind are read, none of a banned peer. Each 100 beyond are an offence.
+        The limit is 200 per second of each kind, and none from a banned peer. Every 100 excess
+        messages count as an offence.
         """
         if self.is_banned(number):
             return False
@@ -70,13 +71,13 @@ class PeerBanList:
             record.ignored += 1
             flood = record.ignored % _FLOOD == 0
         if flood:
-            self.add_offence(number, "sends more messages than any node needs", now_ns)
+            self.add_offence(number, "exceeded the message rate limit", now_ns)
         return False
 
     def add_offence(self, number: int, what: str, now_ns: int) -> None:
-        """Counts an offence of a peer; *what* it did is logged, every 30 s at most.
+        """Counts an offence, and logs *what* at most every 30 s.
 
-        20 in 10 s ban it for 30 s, then for twice as long each time, up to 10 minutes.
+        20 offences in 10 s ban the peer for 30 s. Each further ban doubles, up to 10 minutes.
         """
         with self._lock:
             record = self._record(number)
@@ -126,7 +127,7 @@ class PeerBanList:
 
 
 class TokenBucket:
-    """Allows *rate* events a second, and *burst* at once. Not thread-safe; time is an argument."""
+    """Allows *rate* events per second with bursts of *burst*. Not thread-safe."""
 
     __slots__ = ("_burst", "_last_ns", "_level", "_rate")
 
@@ -148,7 +149,7 @@ class TokenBucket:
 class RateLimiter:
     """Limits the *rate* of each source, with *burst* at once, and the *total* rate of all.
 
-    It remembers the *kept* sources heard last. Not thread-safe; time is an argument.
+    It tracks the *kept* most recent sources. Not thread-safe; time is passed in.
     """
 
     def __init__(

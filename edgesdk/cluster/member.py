@@ -1,8 +1,8 @@
-"""Makes a node a member of its cluster: connects the balancer with the transport and the executors.
+"""Connects a node to its cluster by wiring the balancer to the transport and the executors.
 
-The policy decides under one lock; what it decides is done after the lock is given back. Whoever
-brings news runs the policy: the dispatcher with a frame, the transport with a message, an answer or
-when time is up. None of them waits for another but for that lock.
+The balancer runs under one lock, and its decisions are executed after the lock is released. It runs
+on the thread that has the event: the dispatcher for a frame, and the transport for a message, a
+response or a timer. These threads block each other only on that lock.
 """
 
 from __future__ import annotations
@@ -74,23 +74,26 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _REFRESH_NS = 500_000_000
-# From this utilisation on groups may soon have to go elsewhere, and opening a
-# connection takes longer than a promise waits for its data.
+# Above this utilisation, offloading is likely soon. Connections are opened in advance because a
+# handshake takes longer than a reservation waits for its data.
 _BUSY = 0.5
-# With so many peers connections are open before that, for the first group of a spike.
+# Connections to this many peers are opened even when idle, for the first group of a load spike.
 _AT_HAND = 4
 _REFUSED = ("malformed", "limited")
-_ASK_S = 1.0  # for the answers of peers about themselves
+_ASK_S = 1.0  # timeout for querying a peer's detection pool
 
 
 class Member:
-    """Routes a node's requests (a :class:`~edgesdk.runtime.inference_service.ClusterMember`).
+    """Routes a node's requests; see :class:`~edgesdk.runtime.inference_service.ClusterMember`.
 
     Thread-safe.
 
-    config: where to listen, whom to look for. credentials: this node's. settings: the policy's.
-    slots: models that fit on this node. service_class: equal on nodes of equal speed, 0 to 255.
-    verbs: what answers further requests, beside ``status`` and those that it answers itself.
+    config: the listen address and how to find peers.
+    credentials: this node's certificate and key.
+    settings: the balancer's parameters.
+    slots: the number of models that fit on this node.
+    service_class: 0 to 255, equal on nodes of equal speed.
+    verbs: handlers for requests other than ``status`` and the built-in ones.
     """
 
     def __init__(
@@ -114,7 +117,7 @@ class Member:
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
         self.on_joined: Callable[[Peer], None] = lambda peer: None
-        """Called with each peer that connects, on the transport's thread: it must not wait."""
+        """Called on the transport's thread for each peer that connects. Must not block."""
         self.bans = PeerBanList(self.started_ns, who=self._name, banned=self._banned)
         self._told_ns: int | None = None
         self._refresh_ns = 0
@@ -122,7 +125,7 @@ class Member:
         self.node: Node | None = None
 
     def join(self, node: Node) -> None:
-        """Joins as a node that has no model yet, and says which it is loading."""
+        """Joins the cluster with no models loaded, and announces those that are loading."""
         self.node = node
         self.scheduler = NodeScheduler(
             lambda: node.executor_pool.executors.values(),
@@ -136,7 +139,7 @@ class Member:
                 peer, verb, body, timeout=seconds
             ),
             peers=self.peers,
-            # Of a real accelerator only the load itself can tell.
+            # On a real accelerator, only loading the model shows whether it runs.
             runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
             arrived=self.model_placer.look_again,
         )
@@ -240,7 +243,7 @@ class Member:
             self.offload_client.prepare(group)
 
     def status(self) -> MemberStatus:
-        """Describes this member and what it knows of its peers. Any thread; after :meth:`join`."""
+        """Returns the status of this node and its peers. Thread-safe after :meth:`join`."""
         node = self.node
         assert node is not None
         counters = self.transport.counters()
@@ -311,8 +314,10 @@ class Member:
         )
 
     def close(self) -> None:
-        """Leaves the cluster: peers are told, so that they plan without this node at once. See
-        :class:`~edgesdk.runtime.inference_service.ClusterMember`."""
+        """Leaves the cluster and notifies the peers, so that they reroute immediately.
+
+        See :class:`~edgesdk.runtime.inference_service.ClusterMember`.
+        """
         self._closed = True
         closing = threading.Thread(target=self._close, name="cluster-close", daemon=True)
         closing.start()
@@ -331,7 +336,7 @@ class Member:
         self._step(lambda balancer, now: balancer.remove_peer(number, now))
 
     def seen(self) -> tuple[dict[int, PeerRecord], set[int]]:
-        """Returns what the balancer knows of each member, and the numbers of those in its view."""
+        """Returns the balancer's record of each peer, and the numbers of the watched peers."""
         with self._lock:
             return dict(self.balancer.peers()), set(self.balancer.watched_peers())
 
@@ -347,7 +352,7 @@ class Member:
         for request in held:
             self._report_shutdown(request)
         self.offload_client.close()
-        # Says good-bye: peers plan again at once what this node has of theirs.
+        # Closing sends a goodbye, so peers immediately reroute the groups that they sent here.
         self.transport.close()
         if self.discovery is not None:
             self.discovery.close()
@@ -374,9 +379,9 @@ class Member:
     def _step(
         self, change: Callable[[Balancer, int], object], *, unless: int | None = None
     ) -> bool:
-        """Passes an event to the balancer under the lock, then carries its decisions out.
+        """Passes an event to the balancer under the lock, then executes its decisions.
 
-        True if the group *unless* came to its end with it.
+        Returns True if the group *unless* was run locally or dropped as a result.
         """
         with self._lock:
             change(self.balancer, time.monotonic_ns())
@@ -391,8 +396,7 @@ class Member:
         return any(isinstance(a, RunLocally | DropGroup) and a.group.id == unless for a in actions)
 
     def _is_earlier(self, wanted_ns: int | None) -> bool:
-        """Returns whether the timer must be moved forward to *wanted_ns*. Call it with the lock
-        held."""
+        """Returns whether the timer must be advanced to *wanted_ns*. Requires the lock."""
         earlier = wanted_ns is not None and (self._told_ns is None or wanted_ns < self._told_ns)
         if earlier:
             self._told_ns = wanted_ns
@@ -448,7 +452,7 @@ class Member:
             self._prepare({peer.number})
 
     def _prepare(self, numbers: Iterable[int]) -> None:
-        """Opens connections for calls to those of *numbers* that may soon be needed."""
+        """Opens call connections to the peers in *numbers* that may be needed soon."""
         busy = self.scheduler.utilisation() > _BUSY
         for number in numbers:
             peer = self._peers.get(number)
@@ -481,7 +485,7 @@ class Member:
             balancer.run_timers(now)
 
         with self._lock:
-            self._told_ns = 0  # whatever is wanted meanwhile is told below
+            self._told_ns = 0  # suppress wake-ups: the next timer is computed below
         self._step(advance)
         with self._lock:
             groups = self.batcher.due(now_ns)

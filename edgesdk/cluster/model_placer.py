@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
 _REFRESH_NS = 15_000_000_000
-# Of a model that nobody has run here yet, an item; too much keeps it from being tried.
+# The assumed cost per item of a model that never ran here. If too high, it is never tried.
 _GUESS_NS = 50_000_000
 _LARGEST_BATCH = 8
 
@@ -30,11 +30,11 @@ log = logging.getLogger(__name__)
 
 
 class ModelPlacer:
-    """Loads and unloads models as the balancer decides, and tells *scheduler* what could be loaded.
+    """Loads and unloads models as the balancer decides, and updates *scheduler*'s catalogue.
 
-    A model can be loaded if this machine has its files and, where the accelerator is emulated, a
-    stated cost. One thread does it, so that neither frames nor messages wait. changed: called when
-    other models are loaded than before.
+    A model is loadable if this machine has its files and, on an emulated accelerator, a configured
+    cost. A dedicated thread does the loading, so frames and messages are not delayed. *changed* is
+    called when the set of loaded models changes.
     """
 
     def __init__(self, node: Node, scheduler: NodeScheduler, changed: Callable[[], object]) -> None:
@@ -63,7 +63,7 @@ class ModelPlacer:
         self._worker.close()
 
     def poll(self, now_ns: int) -> None:
-        """Reads the model files again now and then; somebody may have added some."""
+        """Periodically rescans the model files, in case some were added."""
         if now_ns >= self._look_ns:
             self._look_ns = now_ns + _REFRESH_NS
             self.look_again()
@@ -89,7 +89,7 @@ class ModelPlacer:
         self._changed()
 
     def apply(self, action: LoadModel | EvictModel) -> Callable[[], object]:
-        """Notes a decision; returns what to call for it once the lock is released."""
+        """Records a decision and returns the function to call after the lock is released."""
         if isinstance(action, EvictModel):
             return partial(self._worker.submit, 0, partial(self._evict, action.model))
         card = self._cards.get(action.model)
@@ -126,7 +126,7 @@ class ModelPlacer:
             log.info("loading %s for the cluster", card.name)
             done.wait()
         except EdgeError as error:
-            log.info("%s is not loaded: %s", card.name, error)
+            log.info("%s could not be loaded: %s", card.name, error)
         finally:
             self._changed()
             self._scheduler.loading.pop(key, None)
@@ -138,7 +138,7 @@ class ModelPlacer:
             if model_key(digest) == key:
                 # The balancer asks only where others hold it: this node's own work goes there.
                 gone = self._node.model_manager.unload(digest, force=True)
-                how = "unloaded" if gone else "in use: it stays loaded"
+                how = "unloaded" if gone else "in use and stays loaded"
                 log.info("%s is %s", model.card.name, how)
                 self._changed()
                 return

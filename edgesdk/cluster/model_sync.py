@@ -1,8 +1,8 @@
-"""Copies models between nodes: gives this node's to peers, and fetches those that peers miss.
+"""Model distribution: serves local models to peers and fetches the models that peers need served.
 
-A model travels as one stream of bytes (:mod:`edgesdk.cluster.model_stream`). What came becomes a
-model of the registry only if its card has the SHA-256 that was asked for, which covers the SHA-256
-of each file. Whether it is loaded is the balancer's decision.
+A model is transferred as one byte stream (:mod:`edgesdk.cluster.model_stream`). It is added to the
+registry only if its card has the requested SHA-256, which covers the SHA-256 of each file. The
+balancer decides whether to load it.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ _PAUSE_S = 0.2
 _PATIENCE_S = 60.0  # with a holder that has better to do
 _REFRESH_NS = 5_000_000_000
 _NEWS_NS = 500_000_000
-# A piece costs processor and network, not the accelerator: it waits while this process is late for
-# its own timers, but for one now and then, or a busy node would keep its model for ever.
+# Sending a chunk uses CPU and network, so it is deferred while this process runs late. An
+# occasional chunk is still sent, or a busy node would never share its model.
 _CALM_NS = 300_000_000
 _AT_LEAST_NS = 400_000_000
 _LOOK_NS = 2_000_000_000
 _AGAIN_S, _SOON_S = 60.0, 5.0
-# Not all who see the need fetch at once: the first few may meet it.
+# Only some of the nodes that see the demand fetch at once, because a few may be enough.
 _CHANCE = 0.4
 _FEW = 3
 
@@ -96,7 +96,7 @@ class ModelServer:
         self._refreshed_ns = -_REFRESH_NS
 
     def calls(self) -> Mapping[str, Callable[[Any], bytes]]:
-        """Returns what answers each call, from its body. Raises EdgeError."""
+        """Returns the handlers by verb. Each takes the request body and may raise EdgeError."""
         return {"models": lambda body: self._list(), "model": self._read}
 
     def _list(self) -> bytes:
@@ -105,7 +105,7 @@ class ModelServer:
 
     def _read(self, body: Any) -> bytes:
         request = decoded(body, ChunkRequest)
-        # Looks again for one that has just come.
+        # Rescan in case the model was just added.
         found = next(
             (
                 stream
@@ -141,16 +141,18 @@ class ModelServer:
                     try:
                         found[entry.card.digest] = ModelStream.of(entry.card)
                     except (EdgeError, OSError) as error:
-                        log.info("the model %s is not given to peers: %s", entry.name, error)
+                        log.info("model %s is not shared with peers: %s", entry.name, error)
                 self._streams = found
             return self._streams
 
 
 class ModelSync:
-    """Fetches models that peers miss and that this node could run. Thread-safe.
+    """Fetches models with unmet demand on peers that this node could run. Thread-safe.
 
-    ask: calls a peer. peers: returns those reachable now. runs: tells by its name if a model could
-    run here. arrived: called after each model that came, on this object's thread.
+    ask: calls a peer.
+    peers: returns the reachable peers.
+    runs: returns whether the named model could run here.
+    arrived: called on this object's thread after each fetched model.
     """
 
     def __init__(
@@ -207,7 +209,7 @@ class ModelSync:
             log.info("%s", error)
             self._tried.pop(digest, None)  # the next call tries again
         except EdgeError as error:
-            log.warning("%s needs a model that this node cannot have: %s", holder.node_id, error)
+            log.warning("%s needs a model that this node cannot obtain: %s", holder.node_id, error)
 
     def report_stall(self, now_ns: int) -> None:
         """Notes that this process was late for a timer: transfers wait a little."""
@@ -239,14 +241,14 @@ class ModelSync:
             if known is not None and all(map(known.is_present, known.variants)):
                 return known
             for holder in holders:
-                log.debug("asking %s for the model %s", holder.node_id, reference)
+                log.debug("requesting from %s the model %s", holder.node_id, reference)
                 try:
                     return self._fetch_from(holder, reference, cancel or self._cancel)
                 except (ClusterError, DigestMismatch, ModelNotFound, WireError) as error:
-                    log.info("%s did not give a model: %s", holder.node_id, error)
+                    log.info("model transfer from %s failed: %s", holder.node_id, error)
                     told.append(f"{holder.node_id}: {error}")
-        why = "; ".join(told) or "no peer is known that has it"
-        raise ModelNotFound(f"no peer gave the model {reference[:16]}: {why}")
+        why = "; ".join(told) or "no known peer has it"
+        raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {why}")
 
     def _fetch_from(self, holder: Addressee, reference: str, cancel: threading.Event) -> ModelCard:
         place = self._registry.cache / "models" / "peers"
@@ -273,11 +275,11 @@ class ModelSync:
                 piece = decoded(self._ask(holder, "model", request, _ASK_S), ModelChunk)
                 if not piece.data:
                     if time.monotonic() > patience_ends:
-                        raise ModelNotFound("it is too busy to send the model")
+                        raise ModelNotFound("the peer is too busy to send the model")
                     _pause(cancel, _PAUSE_S)
                     continue
                 if piece.offset != size or stream not in ("", piece.stream):
-                    raise WireError("it sent another part of the model than was asked for")
+                    raise WireError("the peer sent a different part of the model than requested")
                 if not stream:
                     stream = piece.stream
                     _require_room(path.parent, piece.size)
@@ -295,7 +297,7 @@ class ModelSync:
         return False
 
     def _is_due(self, model: int | str) -> bool:
-        """Tells whether *model* was not sought in the last minute, and notes that it is now."""
+        """Returns whether *model* was not requested in the last minute; records this attempt."""
         now = time.monotonic()
         if now - self._tried.get(model, -_AGAIN_S) < _AGAIN_S:
             return False
@@ -308,15 +310,15 @@ class ModelSync:
         try:
             found = next((found for found in self._models() if key_of(found[0]) == key), None)
             if found is None:
-                self._tried[key] -= _AGAIN_S - _SOON_S  # who has it may be met a moment later
+                self._tried[key] -= _AGAIN_S - _SOON_S  # a peer that has it may connect shortly
             elif self._runs(found[1]):
                 card = self.fetch(f"{found[0]:016x}", self._peers())
-                log.info("model %s came from a peer", card.name)
+                log.info("fetched model %s from a peer", card.name)
                 self._arrived()
         except Cancelled:
             pass
         except EdgeError as error:
-            log.info("a model that peers miss could not be fetched: %s", error)
+            log.info("could not fetch a model that peers need: %s", error)
 
     def _models(self) -> Iterator[tuple[int, str]]:
         for entry in self._registry.list():
@@ -327,7 +329,7 @@ class ModelSync:
             try:
                 offered = decoded(self._ask(peer, "models", None, _ASK_S), list[OfferedModel])
             except EdgeError as error:
-                log.debug("%s does not say which models it has: %s", peer.node_id, error)
+                log.debug("cannot list the models of %s: %s", peer.node_id, error)
                 continue
             for one in offered[:_MAX_MODELS]:
                 yield int.from_bytes(one.key, "big"), one.name
@@ -355,8 +357,8 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
         return known
     if any(entry.name == card.name for entry in registry.list()):
         raise ModelError(
-            f"another model here is called {card.name!r}; remove it (edgesdk models remove "
-            f"{card.name}) or rename one of the two"
+            f"a different local model is already named {card.name!r}; remove it (edgesdk models "
+            f"remove {card.name}) or rename one of them"
         )
     target = stream.parent.with_name(card.digest)
     shutil.rmtree(target, ignore_errors=True)
@@ -377,11 +379,11 @@ def _require_room(folder: Path, size: int) -> None:
     free = shutil.disk_usage(folder).free
     if free < 2 * size + _SPARE_BYTES:
         raise ModelError(
-            f"no room for a model in {folder}: {2 * size >> 20} MiB are needed, {free >> 20} MiB "
-            "are free"
+            f"not enough disk space for a model in {folder}: {2 * size >> 20} MiB are needed, "
+            f"{free >> 20} MiB are free"
         )
 
 
 def _pause(cancel: threading.Event, seconds: float) -> None:
     if cancel.wait(seconds) if seconds else cancel.is_set():
-        raise Cancelled("the model's transfer was cancelled")
+        raise Cancelled("the model transfer was cancelled")

@@ -1,4 +1,4 @@
-"""Shows a node's executors to the balancer as one scheduler."""
+"""Presents a node's executors to the balancer as a single scheduler."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _ACCELERATOR = 0
 
 
 class _Here(NamedTuple):
-    """Describes a loaded model or a user's operator; *number*: its executor's."""
+    """A loaded model or a custom operator. *number* identifies its executor."""
 
     executor: Executor
     model: Runnable
@@ -33,10 +33,13 @@ class _Here(NamedTuple):
 
 
 class NodeScheduler(LocalScheduler):
-    """Shows the node's executors to the balancer as one scheduler. Thread-safe.
+    """Presents the node's executors to the balancer as a single scheduler. Thread-safe.
 
-    executors: returns those of the node's accelerators; own: those of users' operators. slots: the
-    number of models that fit at one time. :class:`ModelPlacer` says what could be loaded.
+    executors: returns the executors of the node's accelerators.
+    own: returns the executors of custom operators.
+    slots: the number of models that can be loaded at once.
+
+    :class:`ModelPlacer` maintains the catalogue of loadable models.
     """
 
     def __init__(
@@ -48,22 +51,22 @@ class NodeScheduler(LocalScheduler):
     ) -> None:
         self._accelerators, self._own, self._slots = executors, own, slots
         self.catalogue: dict[int, Sequence[int]] = {}
-        """Models that could be loaded here, with the expected cost of 1, 2, ... items in ns."""
+        """Loadable models, with the expected cost in ns of batches of 1, 2, ... items."""
         self.loading: dict[int, int] = {}
-        """Models that are being loaded, with when they will be ready."""
+        """Models that are being loaded, with the time at which each will be ready."""
         self._lock = threading.Lock()
         self._numbers = count(1)
         self._reserved: dict[int, tuple[Executor, GroupReservation]] = {}
         self._models: dict[int, _Here] = {}
         self._variants: dict[int, int] = {}
-        self._presumed: dict[int, int] = {}  # of models that never were here
+        self._presumed: dict[int, int] = {}  # for models that were never loaded here
 
     def refresh(self) -> bool:
-        """Reads what the executors can run now; returns whether the models are others."""
+        """Updates the models that the executors can run, and returns whether they changed."""
         found: dict[int, _Here] = {}
         every = [(at, model, _ACCELERATOR) for at in self._accelerators() for model in at.models()]
         own = [(at, model, _number(at)) for at in self._own() for model in at.models()]
-        # Peers are told of a limited number: the most expensive operators first.
+        # A digest lists a limited number of keys, so put the most expensive operators first.
         every += sorted(own, key=lambda one: -one[0].cost_ns(one[1], 1))
         for executor, model, number in every:
             key = model_key(model.digest)
@@ -80,9 +83,10 @@ class NodeScheduler(LocalScheduler):
         return changed
 
     def variant_of(self, model: ModelRef) -> int:
-        """Returns the execution key that *model* has, had or would have here; 0 if unknown.
+        """Returns the execution key that *model* has, had or would have here, or 0 if unknown.
 
-        A model that never was loaded has one if it has one file and all others share one runtime.
+        The key of a model that was never loaded is known only if it has a single file and all other
+        models share one runtime.
         """
         key = model_key(model.digest)
         found = self._variants.get(key) or self._presumed.get(key)
@@ -117,11 +121,11 @@ class NodeScheduler(LocalScheduler):
         return not any(executor.waiting() for executor in where)
 
     def take(self, reservation: Reservation) -> tuple[Executor, GroupReservation] | None:
-        """Returns the executor and its own reservation, once; None if it is gone."""
+        """Removes and returns the executor and its reservation, or None if it no longer exists."""
         with self._lock:
             return self._reserved.pop(reservation.id, None)
 
-    # What the balancer asks: see :class:`LocalScheduler`. when: release_ns, deadline_ns, now_ns.
+    # The :class:`LocalScheduler` interface. *when* holds release_ns, deadline_ns and now_ns.
 
     def quote(self, model: int, items: int, **when: int) -> int | None:
         found = self._models.get(model)
@@ -147,7 +151,7 @@ class NodeScheduler(LocalScheduler):
         return 0 if found is None else found.executor.cost_ns(found.model, items)
 
     def reconsider(self, model: int, items: int, left_ns: int) -> None:
-        """Passes on that a group was dropped: see :meth:`Executor.reconsider`."""
+        """Notifies the executor that a group was dropped; see :meth:`Executor.reconsider`."""
         found = self._models.get(model)
         if found is not None:
             found.executor.reconsider(found.model, items, left_ns)

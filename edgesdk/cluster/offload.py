@@ -1,8 +1,8 @@
-"""Sends this node's own frame groups where the balancer wants them, and runs those of its peers.
+"""Offloads this node's frame groups as the balancer decides, and runs the groups of its peers.
 
-The ring has few slots, so pictures are copied off it as soon as a group does not start here at
-once, while peers are asked. While most groups that are offered find a peer, they are encoded then
-too, so that all that remains after an accept is to send.
+The ring has few slots, so when a group does not start locally at once, its frames are copied out of
+the ring while offers are pending. If most recent offers were accepted, the frames are also encoded
+at that point, so that they can be sent as soon as a peer accepts.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# A group that waits longer than this for its turn here gives its slots of the ring back.
+# A group that waits longer than this for local execution releases its ring slots.
 _SOON_NS = 10_000_000
-# Encoding ahead is wasted for groups that stay: this share of them must leave.
+# Encoding in advance is wasted on groups that run locally, so it requires this offload rate.
 _LIKELY = 0.5
-# Waiting for a batch pays where it makes an item at least so much cheaper.
+# Waiting for a batch is worthwhile if it reduces the cost per item to this fraction or less.
 _BATCH_GAIN = 0.85
 _MAX_STREAMS = 1024
 
 
 class OffloadEvents(Protocol):
-    """Hears how deliveries ended; each call may lead to new actions of the balancer.
+    """Receives the outcome of each offload. Every call may produce new balancer actions.
 
-    *misbehaved*: the peer of that number sent an answer that cannot be read.
+    *misbehaved* reports that the peer with that number sent a malformed response.
     """
 
     def finished(self, group: int, wire_ns: int) -> None: ...
@@ -69,18 +69,18 @@ class _OutgoingGroup:
     requests: Sequence[Request]
     items: Sequence[int]
     exact: bool
-    left_ns: int  # to its deadline, when it came
+    left_ns: int  # time to its deadline on arrival
     detached: list[Any] | None = None
     encoded: bool = False
-    sought: bool = False  # not decided at once: peers were asked
+    sought: bool = False  # offers were sent to peers
     wanted: SendGroup | None = None
     call: GroupCall | None = None
-    error: PeerFailed | None = None  # of the last peer that ran it and failed
+    error: PeerFailed | None = None  # from the last peer on which it failed
 
 
 @dataclass(slots=True)
 class OffloadCounts:
-    """Counts groups of this node's own cameras since the start; the tables are by peer number."""
+    """Cumulative counters of this node's own groups. The mappings are keyed by peer number."""
 
     kept: int = 0
     offloaded: int = 0
@@ -93,12 +93,14 @@ class OffloadCounts:
 
 
 class OffloadClient:
-    """Carries out the balancer's decisions on this node's own groups, up to their outcomes.
+    """Executes the balancer's decisions for this node's own groups and reports their outcomes.
 
-    report: takes outcomes (``node.report``). peer: the reachable peer with a number, or None.
-    :meth:`apply` is called with the member's lock held, in the order of decisions; what it returns
-    is called afterwards without the lock, and does nothing if a later decision overtook it. The
-    other methods are thread-safe.
+    report: receives the outcomes (``node.report``).
+    peer: returns the reachable peer with a given number, or None.
+
+    :meth:`apply` is called with the member's lock held, in decision order. The function that it
+    returns is called after the lock is released, and does nothing if a later decision superseded
+    it. The other methods are thread-safe.
     """
 
     def __init__(
@@ -116,16 +118,17 @@ class OffloadClient:
         self._asked: dict[int, _OutgoingGroup] = {}
         self._numbers = count(1)
         self._worker = PriorityWorker("encode")
-        # Lately: the share of groups that went to a peer, of all and of those that were offered.
+        # The recent fraction of groups that were offloaded, among all groups and among offered
+        # ones.
         self._offload_rate, self._accept_rate = 0.0, 1.0
-        self._sizes: dict[tuple[int, bool], float] = {}  # encoded bytes of a picture, lately
+        self._sizes: dict[tuple[int, bool], float] = {}  # recent encoded bytes per image
         self._untransportable: set[int] = set()  # models whose data cannot be sent
 
     def open(self) -> int:
         return len(self._asked)
 
     def register(self, requests: Sequence[Request]) -> FrameGroup:
-        """Makes a group of *requests*, which are of one camera and operator, and keeps it."""
+        """Creates and tracks a group of *requests*, which share one camera and operator."""
         first = requests[0]
         terms = first.terms
         assert terms is not None
@@ -137,7 +140,7 @@ class OffloadClient:
             size = group_codec(first.model).expected_bytes(first.pictures[0], exact=terms.exact)
         size *= sum(counts)
         stays = (
-            # Who does not know what it would have made itself cannot ask others for the same.
+            # Exact results require a known local variant to request from peers.
             (terms.exact and not variant)
             or not first.model.travels
             or key in self._untransportable
@@ -162,7 +165,7 @@ class OffloadClient:
         return group
 
     def prepare(self, group: FrameGroup) -> None:
-        """Frees the ring's slots of a group that was not decided at once."""
+        """Releases the ring slots of a group that was not placed immediately."""
         asked = self._asked.get(group.id)
         if asked is not None:
             asked.sought = group.reach != "node"
@@ -171,7 +174,7 @@ class OffloadClient:
                 self._worker.submit(Priority.AHEAD, lambda: self._encode_ahead(asked))
 
     def detach(self, request: Request) -> None:
-        """Frees the ring's slots of a request that waits for others of its camera."""
+        """Releases the ring slots of a request that is waiting to be batched."""
         terms = request.terms
         assert terms is not None
         exact = terms.exact
@@ -187,7 +190,7 @@ class OffloadClient:
     def apply(
         self, action: RunLocally | SendGroup | CancelGroup | DropGroup
     ) -> Callable[[], None] | None:
-        """Notes a decision; returns what to call for it once the lock is released."""
+        """Records a decision and returns the function to call after the lock is released."""
         asked = self._asked.get(action.group.id)
         if asked is None:
             return None
@@ -212,7 +215,7 @@ class OffloadClient:
         return lambda: self._drop(asked, action)
 
     def close(self) -> None:
-        """Reports what is open as dropped and encodes no more; deliveries end by themselves."""
+        """Reports open groups as dropped and stops encoding. Calls in flight end on their own."""
         self._worker.close()
         left, self._asked = list(self._asked.values()), {}
         outcomes = [Outcome(r, dropped="shutdown") for asked in left for r in asked.requests]
@@ -225,7 +228,7 @@ class OffloadClient:
 
     def _drop(self, asked: _OutgoingGroup, action: DropGroup) -> None:
         self._scheduler.reconsider(asked.group.model, asked.group.items, asked.left_ns)
-        # A model that broke on a peer is a failure, not a lack of time.
+        # A model error on a peer is reported as a failure, not as a missed deadline.
         dropped = action.reason if asked.error is None else None
         self._report([Outcome(r, dropped=dropped, error=asked.error) for r in asked.requests])
 
@@ -243,7 +246,8 @@ class OffloadClient:
                 self._detach_soon(asked)
             if executor.claim(asked.requests, reserved):
                 return
-        # The reservation was lost between the decision and now: run it as if there were no cluster.
+        # The reservation was lost after the decision, so submit the requests as on a standalone
+        # node.
         executor_now = self._scheduler.executor_of(asked.requests[0].model)
         if executor_now is None:
             self._report([Outcome(request, dropped="deadline") for request in asked.requests])
@@ -309,7 +313,7 @@ class OffloadClient:
             except WireError as error:
                 outcome = CallFailure("malformed", str(error), sent=True)
             else:
-                # Also if it was given up meanwhile: the first result counts.
+                # Report even if the call was abandoned in the meantime: the first result wins.
                 self._report(outcomes)
                 if current:
                     self._forget(asked)
@@ -327,33 +331,33 @@ class OffloadClient:
                 asked.error = PeerFailed(outcome.message, node=name)
             self._events.failed(asked.group.id, outcome.reason)
         if outcome.reason == "malformed":
-            self._events.misbehaved(action.peer, f"unreadable answer: {outcome.message}")
+            self._events.misbehaved(action.peer, f"malformed response: {outcome.message}")
 
     def _keep_home(self, asked: _OutgoingGroup, why: str) -> None:
-        """Runs a model or operator on this node only from now on: its data cannot be sent."""
+        """Stops offloading a model or operator whose data cannot be sent."""
         log.warning("%s runs on this node only: %s", asked.requests[0].model.name, why)
         self._untransportable.add(asked.group.model)
 
 
 def _unpack(asked: _OutgoingGroup, reply: Reply) -> list[Outcome]:
-    """Reads a peer's answer. Raises WireError, also if something else made it than was asked."""
+    """Decodes a peer's response. Raises WireError if it is malformed or from the wrong variant."""
     outcomes = unpack_outcomes(
         reply.body, reply.provenance, asked.requests, asked.items, wire_ns=reply.wire_ns
     )
     made = outcomes[0].execution
     if asked.exact and made and execution_key(made) != asked.group.variant:
-        raise WireError("another variant or runtime made it than was asked for")
+        raise WireError("the result came from a different variant or runtime than requested")
     return outcomes
 
 
 def _encode_ahead(model: ModelRef, detached: Sequence[Any], *, exact: bool) -> None:
-    """Encodes before a peer accepted; what cannot travel is reported when it is to be sent."""
+    """Encodes before a peer has accepted. Errors are reported later, when the group is sent."""
     with suppress(WireError):
         group_codec(model).encode_ahead(detached, exact=exact)
 
 
 def _detach(request: Request) -> list[Any]:
-    """Copies the pictures of *request* off the ring; it keeps the copies unless it has run."""
+    """Copies the images of *request* out of the ring, and attaches them unless it has run."""
     made = group_codec(request.model).detach(list(request.pictures))
     if request.pictures:
         request.pictures = made
@@ -369,11 +373,11 @@ class _Stream:
 
 
 class FrameBatcher:
-    """Batches requests of one camera while the node is busy: a batch pays its start once.
+    """Batches the requests of one camera while the node is busy, to amortize per-batch overhead.
 
-    An idle node does not wait, nor does one whose model gains nothing by batches or whose deadlines
-    leave no time. cost_ns: the cost here of so many items of a request's model, 0 if unknown. Not
-    thread-safe; time is an argument.
+    Requests are not delayed if the node is idle, the model gains nothing from batching, or the
+    deadline leaves no time. *cost_ns* returns the local cost of a given number of items for a
+    request's model, or 0 if unknown. Not thread-safe; time is passed in.
     """
 
     def __init__(self, cost_ns: Callable[[Request, int], int]) -> None:
@@ -381,14 +385,14 @@ class FrameBatcher:
         self._streams: dict[tuple[str, str], _Stream] = {}
 
     def add(self, request: Request, now_ns: int, *, idle: bool) -> list[list[Request]]:
-        """Adds *request*; returns the groups that are complete now, oldest first.
+        """Adds *request* and returns the groups that are now complete, oldest first.
 
-        idle: the node could start it at once.
+        *idle* is whether the node could start the request immediately.
         """
         terms = request.terms
         assert terms is not None
         if terms.interactive:
-            return [[request]]  # no further one comes before it is answered
+            return [[request]]  # the client sends no further request until this one is answered
         stream = self._stream((terms.camera, terms.operator))
         if stream.last_ns is not None:
             gap = now_ns - stream.last_ns
@@ -410,7 +414,7 @@ class FrameBatcher:
         return ready
 
     def due(self, now_ns: int) -> list[list[Request]]:
-        """Returns the groups that waited long enough for frames that did not come."""
+        """Returns the incomplete groups whose batching delay has expired."""
         ready = []
         for stream in self._streams.values():
             if stream.held and stream.due_ns <= now_ns:
@@ -425,7 +429,7 @@ class FrameBatcher:
 
     @property
     def next_ns(self) -> int | None:
-        """Returns when :meth:`due` must be called next; None if nothing waits."""
+        """Returns when to call :meth:`due` next, or None if no request is waiting."""
         return min((s.due_ns for s in self._streams.values() if s.held), default=None)
 
     def _size(self, request: Request, period_ns: int, now_ns: int) -> int:
@@ -443,17 +447,17 @@ class FrameBatcher:
         found = self._streams.get(key)
         if found is None:
             if len(self._streams) >= _MAX_STREAMS:
-                # Forgets removed cameras: streams that hold nothing are made again when needed.
+                # Bounds the entries of removed cameras. Empty streams are recreated on demand.
                 self._streams = {k: s for k, s in self._streams.items() if s.held}
             found = self._streams[key] = _Stream()
         return found
 
 
 class OffloadServer:
-    """Takes groups of peers, runs them in the time reserved for them, and sends the results.
+    """Runs the groups of peers in their reserved time and returns the results. Thread-safe.
 
-    claimed: returns the balancer's reservation for an origin's number and token, once. who: returns
-    the node id of a number, or an empty text. Thread-safe.
+    claimed: returns the balancer's reservation for an origin's number and token, only once.
+    who: returns the node id for a number, or an empty string.
     """
 
     def __init__(
@@ -465,7 +469,8 @@ class OffloadServer:
         who: Callable[[int], str],
     ) -> None:
         self.counts: Counter[str] = Counter()
-        """Groups of peers: each ``received`` one ends as ``returned`` or ``refused``."""
+        """Counters of peers' groups. Each ``received`` group ends as ``returned`` or ``refused``.
+        """
         self._scheduler, self._node = scheduler, node
         self._claimed, self._who = claimed, who
 
@@ -481,7 +486,7 @@ class OffloadServer:
             request = self._request(incoming, reserved.model)
             came = len(request.pictures)
             if came != reserved.items:
-                raise EdgeError(f"{came} pictures received, {reserved.items} were offered")
+                raise EdgeError(f"{came} images received, but {reserved.items} were offered")
         except EdgeError as error:
             executor.cancel(reserved)
             self._refuse(incoming, "malformed", str(error))
@@ -494,7 +499,7 @@ class OffloadServer:
 
     def _request(self, incoming: IncomingGroup, model: Runnable) -> Request:
         if incoming.header.model != model_key(model.digest):
-            raise EdgeError("the pictures are for another model than was offered")
+            raise EdgeError("the images are for a different model than was offered")
         pictures, options = group_codec(model).decode(incoming.header, incoming.parts)
         return Request(
             stream=-1,
@@ -512,7 +517,7 @@ class OffloadServer:
     def _answer(self, incoming: IncomingGroup, model: Runnable, outcome: Outcome) -> None:
         if outcome.values is not None:
             try:
-                # Another device of this node than the model's first has its own.
+                # A group that ran on another device than the model's first has its own execution.
                 ran = replace(outcome.execution or model.execution(), node=self._node)
                 body, made = pack_outcome(outcome, ran, incoming.header.codec)
             except EdgeError as error:

@@ -1,10 +1,10 @@
-"""Certificates of a cluster as a node sees them: its own, its peers', and who was removed.
+"""A node's credentials, peer certificate validation and the revocation list.
 
-The operator gives each node a *bundle*, one PEM file of mode 0600: the node's certificate, its key,
-the cluster's CA certificate, and the revocation list of that day. A newer list that a peer or the
-operator sent lies beside it, as ``BUNDLE.revoked``. Certificates are EC P-256 with SHA-256; a
-node's certificate has CN = node id, serialNumber = node number, OU = role, and the node id as its
-subject alternative name. :mod:`edgesdk.cluster.pki_authority` makes them.
+Each node has a *bundle*: a PEM file with mode 0600 that contains the node's certificate and key,
+the cluster's CA certificate, and the revocation list at the time of issue. A newer list received
+from a peer or an administrator is stored next to it as ``BUNDLE.revoked``. Certificates use EC
+P-256 with SHA-256. A node certificate has CN = node id, serialNumber = node number, OU = role, and
+the node id as its subject alternative name. :mod:`edgesdk.cluster.pki_authority` issues them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from edgesdk.files import write_atomically
 Role = Literal["node", "operator"]
 _ROLES: dict[str, Role] = {"node": "node", "operator": "operator"}
 
-# 63: what a DNS label holds, for discovery announces it.
+# 63 characters is the limit of a DNS label, which discovery uses for the id.
 NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 MAX_LIST_BYTES = 256 * 1024
@@ -45,7 +45,7 @@ _BLOCK = re.compile(
     rb"[A-Za-z0-9+/=\r\n]+"
     rb"-----END \1-----"
 )
-_REMEDY = "the operator makes bundles: edgesdk cluster add NAME"
+_REMEDY = "create a bundle with: edgesdk cluster add NAME"
 _WARN_BEFORE = timedelta(days=30)
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class CertificateSubject:
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Holds a node's or operator's certificate and key, and tells whether peers are members.
+    """A node's or administrator's certificate and key, used to validate peers.
 
     Immutable except for *revocations*. Thread-safe.
     """
@@ -83,8 +83,8 @@ class Credentials:
     def load(path: str | Path, *, now: datetime | None = None) -> Credentials:
         """Reads and checks the bundle *path*.
 
-        now: the time at which it must be valid, by default this machine's. Raises BundleError,
-        which names the file, what is wrong with it, and what to do.
+        *now* is the time at which it must be valid (default: the current time). Raises BundleError
+        with the file, the problem and the remedy.
         """
         file = Path(path)
         if not file.exists():
@@ -99,7 +99,7 @@ class Credentials:
         return credentials
 
     def problem(self, now: datetime) -> str:
-        """Says why peers refuse these credentials at *now*; empty if they accept it."""
+        """Returns why peers reject these credentials at *now*, or an empty string."""
         if found := certificate_problem(self.certificate, now):
             return f"the certificate of {self.node_id} {found[1]}"
         if self.revocations.revoked(self.certificate.serial_number):
@@ -109,7 +109,7 @@ class Credentials:
     def check(self, certificate: x509.Certificate, now: datetime) -> None:
         """Checks that *certificate* is a member's of this cluster at *now*; raises PeerError."""
         if not _is_issued_by(certificate, self.authority):
-            raise PeerError("its certificate is of another cluster", cause="another cluster")
+            raise PeerError("its certificate belongs to another cluster", cause="another cluster")
         if found := certificate_problem(certificate, now):
             cause: Cause = "clock" if found[0] == "early" else "expired"
             raise PeerError(f"its certificate {found[1]}", cause=cause)
@@ -118,11 +118,11 @@ class Credentials:
 
 
 class Revocations:
-    """Keeps the newest revocation list that this node has seen. Thread-safe.
+    """The newest revocation list that this node has seen. Thread-safe.
 
-    The CA signs the lists, so they may come from anybody: a bundle, a peer, the operator. The one
-    with the highest *number* holds; *der* is how nodes send it. *kept* is the file that newer lists
-    are written to, so that a node that restarts still knows who was removed; None writes nothing.
+    Lists are signed by the CA, so they can come from any source: a bundle, a peer or an
+    administrator. The highest *number* wins, and *der* is its wire form. Newer lists are written to
+    the file *kept*, unless that is None, so that they survive a restart.
     """
 
     def __init__(
@@ -162,7 +162,9 @@ class Revocations:
         Raises MalformedMessage for bytes that are not a list, or one that the CA did not sign.
         """
         if len(der) > MAX_LIST_BYTES:
-            raise MalformedMessage(f"a revocation list of {len(der)} bytes: over {MAX_LIST_BYTES}")
+            raise MalformedMessage(
+                f"a revocation list of {len(der)} bytes exceeds the limit of {MAX_LIST_BYTES}"
+            )
         try:
             found = x509.load_der_x509_crl(der)
         except (ValueError, TypeError) as error:
@@ -176,8 +178,8 @@ class Revocations:
                     write_whole(self._kept, pem(found), replace=True)
                 except BundleError as error:
                     log.warning(
-                        "the newer revocation list cannot be saved, and is lost when this node "
-                        "restarts: %s",
+                        "cannot save the newer revocation list, which will be lost when this "
+                        "node restarts: %s",
                         error,
                     )
         for listener in told:
@@ -207,9 +209,9 @@ class Revocations:
 
 
 class CertificateMonitor:
-    """Warns in the log when this node's own certificate ends soon, has ended, or was revoked.
+    """Logs a warning if this node's certificate expires soon, has expired or was revoked.
 
-    Peers name the reason when they refuse a node, but a node that nobody dials hears nothing.
+    Peers give the reason when they reject a node, but a node that is never dialed would not see it.
     Not thread-safe.
     """
 
@@ -229,9 +231,8 @@ class CertificateMonitor:
         elif credentials.expires - now < _WARN_BEFORE:
             state = "soon"
             words = (
-                f"will refuse this node from {credentials.expires:%Y-%m-%d %H:%M} UTC on: its "
-                "certificate ends then; the operator renews it: edgesdk cluster rotate "
-                f"{credentials.node_id}"
+                f"will refuse this node from {credentials.expires:%Y-%m-%d %H:%M} UTC, when its "
+                f"certificate expires; renew it with: edgesdk cluster rotate {credentials.node_id}"
             )
         if state and state != self._told:
             log.warning("the cluster %s", words)
@@ -254,14 +255,14 @@ def subject_of(certificate: x509.Certificate) -> CertificateSubject:
         node_id, number, role = (str(value.value) for (value,) in found)
     except ValueError:
         raise BundleError(
-            "the certificate was not made by edgesdk: its subject lacks node id, number or role"
+            "the certificate was not issued by edgesdk: its subject lacks node id, number or role"
         ) from None
     if NODE_ID.fullmatch(node_id) is None:
         raise BundleError(f"the certificate names {node_id[:80]!r}, which is not a valid node id")
     if re.fullmatch(r"[1-9][0-9]{0,9}", number) is None or int(number) > 0xFFFFFFFF:
-        raise BundleError(f"the certificate's node number is {number[:80]!r}: not 1 to 2^32-1")
+        raise BundleError(f"the certificate's node number is {number[:80]!r}; expected 1 to 2^32-1")
     if role not in _ROLES:
-        raise BundleError(f"the certificate's role is {role[:80]!r}: neither node nor operator")
+        raise BundleError(f"the certificate's role is {role[:80]!r}; expected node or operator")
     return CertificateSubject(node_id, int(number), _ROLES[role])
 
 
@@ -291,16 +292,16 @@ def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 def certificate_problem(certificate: x509.Certificate, now: datetime) -> tuple[str, str] | None:
     """Returns ("early" or "expired", words for the user), or None if it is valid at *now*."""
     starts, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    clock = f"this machine's clock says {now:%Y-%m-%d %H:%M} UTC"
+    clock = f"this machine's clock is at {now:%Y-%m-%d %H:%M} UTC"
     if now < starts:
         return "early", (
             f"is not valid before {starts:%Y-%m-%d %H:%M} UTC, and {clock}: one clock is wrong "
-            "(timedatectl shows it; set it, or run NTP)"
+            "(check it with timedatectl, then set it or enable NTP)"
         )
     if now > ends:
         return "expired", (
-            f"expired at {ends:%Y-%m-%d %H:%M} UTC ({clock}); the operator renews it: "
-            "edgesdk cluster rotate NAME"
+            f"expired at {ends:%Y-%m-%d %H:%M} UTC ({clock}); renew it with: edgesdk cluster "
+            "rotate NAME"
         )
     return None
 
@@ -308,8 +309,8 @@ def certificate_problem(certificate: x509.Certificate, now: datetime) -> tuple[s
 def read_bounded(path: Path, limit: int, *, private: bool) -> bytes:
     """Reads *path*, at most *limit* bytes.
 
-    private: refuse a file that other users may read, or that belongs to one of them. Raises
-    BundleError, which names the file and what to do.
+    With *private*, a file that other users own or can read is rejected. Raises BundleError with the
+    file and the remedy.
     """
     if path.exists() and not path.is_file():
         raise BundleError(f"{path}: not a regular file")
@@ -318,34 +319,34 @@ def read_bounded(path: Path, limit: int, *, private: bool) -> bytes:
             facts = os.fstat(stream.fileno())
             if private and facts.st_mode & 0o077:
                 raise BundleError(
-                    f"{path}: mode {stat.S_IMODE(facts.st_mode):04o}: others may read the key in "
-                    f"it; run: chmod 600 {path}"
+                    f"{path}: mode {stat.S_IMODE(facts.st_mode):04o}: other users can read its "
+                    f"private key; run: chmod 600 {path}"
                 )
             if private and facts.st_uid not in (os.geteuid(), 0):
                 raise BundleError(
-                    f"{path}: belongs to user {facts.st_uid}, who may read the key in it; "
-                    f"run: chown {os.geteuid()} {path}"
+                    f"{path}: belongs to user {facts.st_uid}, who can read its private key; run: "
+                    f"chown {os.geteuid()} {path}"
                 )
             data = stream.read(limit + 1)
     except OSError as error:
         raise BundleError(f"{path}: {error.strerror}") from None
     if len(data) > limit:
-        raise BundleError(f"{path}: over {limit} bytes: edgesdk did not write this file")
+        raise BundleError(f"{path}: larger than {limit} bytes, so it was not written by edgesdk")
     return data
 
 
 def write_whole(path: Path, data: bytes, *, mode: int = 0o600, replace: bool = False) -> None:
-    """Writes *path* atomically: a reader sees all of it, or what was there before.
+    """Writes *path* atomically: readers see either the old or the new contents.
 
     Without *replace* an existing file is never overwritten, also if two processes write at once.
     Raises BundleError.
     """
     if not path.parent.is_dir():  # no key goes into a folder whose name was mistyped
-        raise BundleError(f"{path}: cannot be written: there is no folder {path.parent}")
+        raise BundleError(f"{path}: cannot be written: directory {path.parent} does not exist")
     try:
         write_atomically(path, data, mode=mode, durable=True, replace=replace)
     except FileExistsError:
-        raise BundleError(f"{path}: exists already, and keys are never overwritten") from None
+        raise BundleError(f"{path}: already exists, and keys are never overwritten") from None
     except OSError as error:
         raise BundleError(f"{path}: cannot be written: {error.strerror}") from None
 
@@ -372,10 +373,11 @@ def _assemble(data: bytes, file: Path) -> Credentials:
         raise BundleError(f"not a node bundle (its second certificate is not a CA's); {_REMEDY}")
     if not _is_issued_by(certificate, authority):
         raise BundleError(
-            f"the certificate of another cluster: its issuer is not the CA in the bundle; {_REMEDY}"
+            "the certificate belongs to another cluster: its issuer is not the CA in the bundle; "
+            f"{_REMEDY}"
         )
     if certificate.public_key() != key.public_key():
-        raise BundleError(f"the key is not the certificate's; {_REMEDY}")
+        raise BundleError(f"the key does not match the certificate; {_REMEDY}")
     subject = subject_of(certificate)
     return Credentials(
         node_id=subject.node_id,

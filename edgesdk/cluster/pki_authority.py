@@ -1,4 +1,4 @@
-"""Makes a cluster's certificates and revocation lists, in the operator's folder.
+"""The cluster's certificate authority: issues certificates and revocation lists.
 
 ::
 
@@ -92,11 +92,11 @@ class IssuedBundle:
 
 
 class Authority:
-    """Manages the members of a cluster in the operator's folder.
+    """Manages a cluster's members in the administrator's cluster directory.
 
-    *registry* has the members as of the last call. One process at a time changes the folder, and
-    each call changes all or nothing. Calls raise BundleError for what is wrong with the folder,
-    UsageError for wrong arguments.
+    *registry* holds the members as of the last call. Changes are atomic, and only one process makes
+    them at a time. Methods raise BundleError for problems with the directory, and UsageError for
+    invalid arguments.
     """
 
     def __init__(self, folder: str | Path) -> None:
@@ -119,8 +119,8 @@ class Authority:
             for part in ("ca.key", "ca.pem", "cluster.json"):
                 if (place / part).exists():
                     raise BundleError(
-                        f"{place / part}: exists already: there is a cluster here, and its keys "
-                        "are never overwritten; choose another folder"
+                        f"{place / part}: already exists; the keys of an existing cluster are "
+                        "never overwritten, so choose another directory"
                     )
             key = make_key()
             authority = make_authority(key, called, moment)
@@ -156,15 +156,14 @@ class Authority:
         # TLS compares the name, and takes no empty label.
         if NODE_ID.fullmatch(name) is None or ".." in name or name.endswith("."):
             raise UsageError(
-                f"{name!r}: expected a name of letters, digits, '_', '-' and single dots, "
-                "that starts with a letter or digit, ends without a dot, and has 63 characters "
-                "at most"
+                f"{name!r}: expected a name of at most 63 letters, digits, '_', '-' and single "
+                "dots that starts with a letter or digit and does not end with a dot"
             )
         with self._changing():
             if self._present(name) is not None:
                 raise UsageError(
-                    f"{name} is a member already; edgesdk cluster rotate {name} gives it a new "
-                    f"certificate, edgesdk cluster remove {name} makes its name free"
+                    f"{name} is already a member; run edgesdk cluster rotate {name} to issue a "
+                    f"new certificate, or edgesdk cluster remove {name} to free the name"
                 )
             target = out or self.folder / f"{name}.bundle"
             with self._new_member(name, role) as entry:
@@ -173,13 +172,13 @@ class Authority:
     def enroll(
         self, name: str, public_key: PublicKeyTypes, *, now: datetime | None = None
     ) -> tuple[str, bytes]:
-        """Makes a node of a key that was made elsewhere; returns its name and certificate in PEM.
+        """Issues a certificate for a key generated elsewhere. Returns the name and the PEM.
 
-        The name gets a number where a member has it already (``box-2``). Raises UsageError for a
-        key that is not of the curve P-256.
+        A number is appended if the name is taken (``node-2``). Raises UsageError if the key is not
+        P-256.
         """
         if not isinstance(public_key, ec.EllipticCurvePublicKey) or public_key.key_size != 256:
-            raise UsageError("expected a public key of the curve P-256")
+            raise UsageError("expected a P-256 public key")
         name = re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:50] or "box"
         with self._changing():
             names = (name, *(f"{name}-{turn}" for turn in range(2, 10_000)))
@@ -227,7 +226,7 @@ class Authority:
         """Gives a member's entry, which goes again if the block fails."""
         number = self.registry.next_number
         if number > 0xFFFFFFFF:
-            raise BundleError("all node numbers are given: make a new cluster")
+            raise BundleError("all node numbers are used: create a new cluster")
         entry = MemberEntry(number=number, role=role, certificates=[])
         self.registry.next_number += 1
         self.registry.members.setdefault(name, []).append(entry)
@@ -259,7 +258,7 @@ class Authority:
             raise
         if revoking:
             self._revoke(revoking, now)
-            # Else its node would trust the thief of the old key until a peer told it.
+            # Otherwise the node would trust the revoked key until a peer sent it the new list.
             bundle = make_bundle(certificate, key, self._authority, self._revoked)
             write_whole(target, bundle, replace=True)
         return IssuedBundle(subject_of(certificate), target, certificate.not_valid_after_utc)
@@ -328,8 +327,9 @@ class Authority:
         file, ca, revoked = (self.folder / n for n in ("cluster.json", "ca.pem", "revoked.pem"))
         if not file.exists():
             raise BundleError(
-                f"{self.folder}: no cluster here (no cluster.json); edgesdk cluster init DIR makes "
-                "one, --dir DIR or EDGESDK_CLUSTER says where it is"
+                f"{self.folder}: no cluster here (cluster.json is missing); create one with "
+                "edgesdk cluster init DIR, or specify its location with --dir DIR or "
+                "EDGESDK_CLUSTER"
             )
         check_document(file, REGISTRY_FORMAT, BundleError)
         data = read_bounded(file, _MAX_REGISTRY_BYTES, private=True)
@@ -344,7 +344,7 @@ class Authority:
         except ValueError as error:
             raise BundleError(f"{self.folder}: ca.pem or revoked.pem is damaged: {error}") from None
         if fingerprint_of(self._authority) != self.registry.fingerprint:
-            raise BundleError(f"{ca}: not the CA that cluster.json names")
+            raise BundleError(f"{ca}: does not match the CA in cluster.json")
 
     def _key(self) -> ec.EllipticCurvePrivateKey:
         file = self.folder / "ca.key"
@@ -356,7 +356,7 @@ class Authority:
         if not isinstance(key, ec.EllipticCurvePrivateKey) or (
             key.public_key() != self._authority.public_key()
         ):
-            raise BundleError(f"{file}: not the key of ca.pem")
+            raise BundleError(f"{file}: the key does not match ca.pem")
         return key
 
 
@@ -407,7 +407,7 @@ def make_node_certificate(
         (NameOID.SERIAL_NUMBER, str(subject.number)),
         (NameOID.ORGANIZATIONAL_UNIT_NAME, subject.role),
     )
-    # What TLS may compare: a node id may look like an IP address.
+    # The names that TLS may match. A node id can look like an IP address.
     names: list[x509.GeneralName] = [x509.DNSName(subject.node_id)]
     with contextlib.suppress(ValueError):
         names.append(x509.IPAddress(ipaddress.ip_address(subject.node_id)))

@@ -17,11 +17,11 @@ class Priority(IntEnum):
 
     SEND = 0  # a peer has reserved time for it
     DETACH = 1  # a slot of the ring is held until then
-    AHEAD = 2  # nobody waits for it yet
+    AHEAD = 2  # speculative work
 
 
 class PriorityWorker:
-    """Runs functions by priority on a thread of its own. Thread-safe."""
+    """Runs functions by priority on a dedicated thread. Thread-safe."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -46,5 +46,5 @@ class PriorityWorker:
             try:
                 work()
             except Exception:
-                log.exception("the thread %s met a bug in edgesdk", self._name)
-            del work  # what it refers to must not be kept while this waits
+                log.exception("unexpected error in thread %s (a bug in edgesdk)", self._name)
+            del work  # release its references before waiting

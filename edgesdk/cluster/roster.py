@@ -1,4 +1,4 @@
-"""Remembers every node that this one has met, so that one that is switched off is missed."""
+"""A persistent list of all nodes seen so far, used to report those that are offline."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Describes a member and its cluster: what ``edgesdk cluster status`` and ``top`` show.
+"""Node and cluster status for ``edgesdk cluster status`` and ``edgesdk top``.
 
-Each member answers the call ``status`` with a :class:`MemberStatus`; :class:`StatusCollector` asks
-them all, and puts the answers into one :class:`ClusterStatus`.
+Each node responds to the ``status`` call with a :class:`MemberStatus`. :class:`StatusCollector`
+queries all nodes and combines the responses into a :class:`ClusterStatus`.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class GroupCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts frame groups since the agent started.
+    """Frame group counters since the agent started.
 
-    Of those of this node's own cameras, each is in one of *kept* (run here), *offloaded* (answered
-    by a peer), *dropped* and *open*. *retried* counts deliveries that failed and were placed again,
-    *duplicates* results that came after another had been taken. *received* came from peers, and
-    each of those is in one of *returned*, *refused* and *pending*.
+    Each of this node's own groups is *kept* (run locally), *offloaded* (answered by a peer),
+    *dropped* or *open*. *retried* counts failed offloads that were rerouted, and *duplicates*
+    results that arrived after another was used. Each group *received* from a peer is *returned*,
+    *refused* or *pending*.
     """
 
     kept: Count = 0
@@ -106,9 +106,10 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes the node's machine, and what the agent and its workers use of it.
+    """The node's machine, and the resource use of the agent and its workers.
 
-    *cpu_seconds* since each process began; *memory* in bytes, shared pages counted by share.
+    *cpu_seconds* counts from the start of each process. *memory* is in bytes, with shared pages
+    counted proportionally.
     """
 
     cores: Count
@@ -118,10 +119,10 @@ class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Says how busy the node is.
+    """The load of a node.
 
-    *backlog_ms*: work that runs, waits or has a reservation. *utilisation*: the part of the last
-    seconds in which the accelerators worked, 0 to 1.
+    *backlog_ms* is the running, queued and reserved work. *utilisation* is the fraction of the last
+    few seconds in which the accelerators were busy, 0 to 1.
     """
 
     utilisation: float = 0.0
@@ -189,7 +190,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def machine_status(pids: Iterable[int]) -> MachineStatus:
-    """Measures this machine, and what the processes *pids* use of it."""
+    """Measures this machine and the resource use of the processes *pids*."""
     known = list(pids)
     return MachineStatus(
         cores=cores(),
@@ -240,9 +241,9 @@ class StatusCollector:
         self._known: dict[int, tuple[str, Address]] = {}
 
     def collect(self, now: datetime | None = None) -> ClusterStatus:
-        """Asks every member that can be reached from the start or was reached before.
+        """Queries every node that is reachable from the starting nodes or was reached before.
 
-        Raises the first EdgeError if nobody answers.
+        Raises the first EdgeError if no node responds.
         """
         members: dict[int, MemberStatus] = {}
         silent: dict[int, SilentMember] = {}
@@ -268,7 +269,8 @@ class StatusCollector:
                     members[answer.number] = answer
                     self._known[answer.number] = answer.node, address
                     for link in answer.links:
-                        with suppress(UsageError):  # a member may say anything
+                        # The address comes from a peer and may be invalid.
+                        with suppress(UsageError):
                             found[parse_address(link.address)] = link.node, link.number
                 asking = {
                     address: who
@@ -294,8 +296,8 @@ class StatusCollector:
             return error
         except msgspec.ValidationError as error:
             return EdgeError(
-                f"{format_address(address)}: this version of edgesdk cannot read its answer "
-                f"({error}); install the same version on both machines"
+                f"{format_address(address)}: this version of edgesdk cannot read the node's "
+                f"response ({error}); install the same version on both machines"
             )
 
 

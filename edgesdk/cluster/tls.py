@@ -1,4 +1,4 @@
-"""Makes the TLS 1.3 contexts of a member, and says in plain words why a handshake failed."""
+"""Creates a node's mutual TLS 1.3 contexts and translates handshake failures into clear errors."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ class TlsContexts:
     def client(self) -> ssl.SSLContext:
         """Returns the context of the side that connects.
 
-        It compares no names: :meth:`SecureConnection.connect` does, and says who answers instead.
+        It does not check names. :meth:`SecureConnection.connect` does, so that it can report which
+        node responded.
         """
         return self._current()[0]
 
@@ -56,7 +57,7 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
 def client_context(credentials: Credentials) -> ssl.SSLContext:
     """Makes the connecting side's context, with the revocation list of this moment.
 
-    Any member may answer; :func:`authenticated` says which one does.
+    It accepts any node of the cluster; :func:`authenticated` identifies the node.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -88,7 +89,7 @@ def explain(error: OSError, where: str) -> PeerError:
         code = error.verify_code
         other: tuple[Cause, str] = (
             "protocol",
-            f"the peer's certificate is not accepted (OpenSSL's verification error {code})",
+            f"the peer's certificate was rejected (OpenSSL verification error {code})",
         )
         cause, words = _REFUSALS_OF_PEERS.get(code, _ANOTHER if code in _OF_ANOTHER else other)
     elif isinstance(error, (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError)):
@@ -99,9 +100,9 @@ def explain(error: OSError, where: str) -> PeerError:
         words = words.format(said=said)
     elif isinstance(error, ConnectionRefusedError):
         cause = "not listening"
-        words = "nothing listens there: check that the agent runs, and its port"
+        words = "connection refused: check the port and that the agent is running"
     elif isinstance(error, TimeoutError):
-        cause, words = "silent", "no answer: check the address, and firewalls between"
+        cause, words = "silent", "no response: check the address and any firewalls"
     else:
         cause, words = "unreachable", f"cannot be reached: {error.strerror or error}"
     return PeerError(f"{where}: {words}", cause=cause)
@@ -109,18 +110,18 @@ def explain(error: OSError, where: str) -> PeerError:
 
 _WRONG_LIST = (
     "the cluster's revocation list is not valid at this machine's time: its clock is wrong "
-    "(timedatectl shows it)"
+    "(check with timedatectl)"
 )
 _REFUSALS_OF_PEERS: dict[int, tuple[Cause, str]] = {
     9: (
         "clock",
-        "the peer's certificate is not valid yet by this machine's clock: one of the two clocks is "
-        "wrong (timedatectl shows it)",
+        "the peer's certificate is not valid yet according to this machine's clock: one of the "
+        "two clocks is wrong (check with timedatectl)",
     ),
     10: (
         "expired",
-        "the peer's certificate has expired by this machine's clock (edgesdk cluster rotate renews "
-        "it; timedatectl shows the clock)",
+        "the peer's certificate has expired according to this machine's clock (renew it with "
+        "edgesdk cluster rotate, or check the clock with timedatectl)",
     ),
     11: ("clock", _WRONG_LIST),
     12: ("clock", _WRONG_LIST),
@@ -130,42 +131,42 @@ _REFUSALS_OF_PEERS: dict[int, tuple[Cause, str]] = {
 _OF_ANOTHER = {2, 7, 18, 19, 20, 21, 24, 26, 27, 28, 29, 30}
 _ANOTHER: tuple[Cause, str] = (
     "another cluster",
-    "the peer has a certificate of another cluster",
+    "the peer's certificate belongs to another cluster",
 )
 
 _NO_TLS: tuple[Cause, str] = (
     "protocol",
-    "OpenSSL on this machine is set up without TLS 1.3 ({said}): see its openssl.cnf, or the file "
-    "that OPENSSL_CONF names",
+    "OpenSSL on this machine is configured without TLS 1.3 ({said}): check openssl.cnf or the "
+    "file named by OPENSSL_CONF",
 )
 _REFUSALS_BY_PEERS: dict[str, tuple[Cause, str]] = {
     "unknown ca": (
         "another cluster",
-        "the peer refuses this certificate: it is of another cluster",
+        "the peer rejected this node's certificate: it belongs to another cluster",
     ),
     "certificate revoked": (
         "removed",
-        "the peer refuses this certificate: this node was removed (revoked)",
+        "the peer rejected this node's certificate: this node was removed (revoked)",
     ),
     "certificate expired": (
         "expired",
-        "the peer refuses this certificate: by its clock it has expired",
+        "the peer rejected this node's certificate: it has expired according to the peer's clock",
     ),
     "bad certificate": (
         "clock",
-        "the peer refuses this certificate: by its clock it is not valid yet; one of the two "
-        "clocks is wrong",
+        "the peer rejected this node's certificate: it is not valid yet according to the peer's "
+        "clock; one of the two clocks is wrong",
     ),
     "did not return a certificate": (
         "protocol",
-        "the peer shows no certificate: it is no member",
+        "the peer presented no certificate, so it is not part of the cluster",
     ),
-    "alert": ("refused", "the peer refuses the connection: {said}"),
+    "alert": ("refused", "the peer refused the connection: {said}"),
     "no protocols available": _NO_TLS,
     "no ciphers available": _NO_TLS,
-    "": ("protocol", "the other end does not speak as edgesdk does: {said}"),
+    "": ("protocol", "the remote side does not use the edgesdk protocol: {said}"),
 }
-"""Why a peer refuses this side, by what OpenSSL says of a failed handshake; the first counts."""
+"""Maps OpenSSL's handshake errors to the reason for a peer's rejection. The first match wins."""
 
 
 def _prepared(context: ssl.SSLContext, credentials: Credentials) -> ssl.SSLContext:

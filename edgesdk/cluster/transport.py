@@ -1,8 +1,8 @@
-"""Connects nodes by one TCP port: TLS 1.3, with certificates on both sides.
+"""The cluster transport: all traffic between nodes uses one TCP port with mutual TLS 1.3.
 
-Messages of the balancer go over one lasting connection a peer (``transport_peers``); frame groups
-and requests are calls over further ones (``transport_client``, ``transport_server``). What both
-sides say as a connection opens, and the frames, are in ``transport_connection``.
+Balancer messages use one persistent connection per peer (``transport_peers``). Frame groups and
+requests are calls on additional connections (``transport_client``, ``transport_server``).
+``transport_connection`` defines the hello exchange and the framing.
 """
 
 from __future__ import annotations
@@ -76,27 +76,33 @@ def _ignore(*_: object) -> None:
 
 
 class Transport:
-    """Carries messages, frame groups and requests between this node and the others of its cluster.
+    """Carries messages, frame groups and requests between this node and its peers.
 
-    listen: address and port; port 0 takes a free one. site, version: what peers are told.
+    *listen* is the address and port (0 selects a free port). *site* and *version* are sent to
+    peers.
 
-    received(peer, data): a message. joined(peer): a peer is reachable; the same number again, with
-    no *left* between, if it is so again after a silence, or what it says of itself has changed.
-    left(peer, reason): it said good-bye ("closed"), was "removed", its certificate "expired", its
-    machine says that nothing listens ("not listening"), it was "silent" for ``limits.silence_ns``,
-    "restarted", or was "evicted" as the one longest unused. timer(now_ns, late_ns): called when the
-    instant it returned last has come (None: not before :meth:`wake`), and whenever this thread was
-    held up for more than 20 ms; late_ns says for how long, so that a node which was frozen or
-    starved doubts itself before others. It runs before the messages that waited meanwhile. These
-    four run on one thread, without locks held; an exception in one is logged.
+    Four callbacks run on one thread with no locks held, and their exceptions are logged:
 
-    arrived(group): a frame group came, on a thread of its connection, where it may be decoded; it
-    ends by its ``reply`` or ``fail``, or at its deadline. known(number, token): asked before a
-    group is read, whether that node was given that token. handlers: what answers requests, by verb;
-    ``who``, ``revoke`` and ``revocations`` are there from the start.
+    * received(peer, data): a message arrived.
+    * joined(peer): a peer is reachable. It is called again, without *left* in between, when the
+      peer returns after a silence or its description changes.
+    * left(peer, reason): the peer said goodbye ("closed"), was "removed", its certificate
+      "expired", its port is closed ("not listening"), it was "silent" for ``limits.silence_ns``, it
+      "restarted", or it was "evicted" as the least recently used.
+    * timer(now_ns, late_ns): called at the time that it last returned (None: only after
+      :meth:`wake`), and whenever this thread stalled for more than 20 ms. *late_ns* is the length
+      of the stall, so that a node does not blame peers for its own delay. It runs before the
+      messages that queued up in the meantime.
 
-    All methods may be called from any thread, and from the callbacks. Those on peers are
-    :class:`PeerLinks`'s, those on groups :class:`CallClient`'s and :class:`CallServer`'s.
+    The other callbacks handle calls:
+
+    * arrived(group): a frame group arrived. It is called on the connection's thread, which may
+      decode it. The group ends with its ``reply`` or ``fail``, or at its deadline.
+    * known(number, token): called before a group is read, to check that node's token.
+    * handlers: request handlers by verb. ``who``, ``revoke`` and ``revocations`` are built in.
+
+    All methods are thread-safe and may be called from the callbacks. They delegate to
+    :class:`PeerLinks` for peers, and to :class:`CallClient` and :class:`CallServer` for groups.
     """
 
     def __init__(
@@ -165,10 +171,10 @@ class Transport:
         self._links.start()
 
     def test_itself(self) -> None:
-        """Calls this node's own port, as a peer would; some 10 ms.
+        """Calls this node's own port as a peer would, which takes about 10 ms.
 
-        Raises ClusterError with the cause and the versions of what is involved: a node that no peer
-        can talk to must not look like a lonely one.
+        Raises ClusterError with the cause and the library versions, so that an unreachable node
+        does not merely appear to have no peers.
         """
         host = "127.0.0.1" if self._source is None else self.address[0]
         address = host, self.address[1]
@@ -178,14 +184,16 @@ class Transport:
             import cryptography
 
             raise ClusterError(
-                f"this node cannot talk to itself, so no peer could: {error} (Python "
+                f"this node failed its TLS self-test, so no peer can connect: {error} (Python "
                 f"{platform.python_version()}, {ssl.OPENSSL_VERSION}, cryptography "
                 f"{cryptography.__version__})"
             ) from None
 
     def close(self) -> None:
-        """Says good-bye to every peer, ends all calls as ``closed`` and frees the port. No message
-        or peer is told of after that. Idempotent."""
+        """Sends a goodbye to every peer, ends all calls as ``closed`` and releases the port.
+
+        No message or peer is reported afterwards. Idempotent.
+        """
         if self._closed:
             return
         self._closed = True
@@ -208,13 +216,15 @@ class Transport:
         )
 
     def counters(self) -> Mapping[str, int]:
-        """Returns counts since the start.
+        """Returns cumulative counters.
 
-        messages_sent, messages_received; bytes_sent, bytes_received (on the wire, with all headers,
-        acknowledgements and handshakes of the connections for messages); lost (where a peer did not
-        read), malformed, peers, strangers (who shake hands now); limited, crowded, refused_CAUSE:
-        connections that came to nothing; ``in:...`` of groups received, ``out:...`` of groups sent,
-        by how they ended.
+        * messages_sent, messages_received, malformed, peers.
+        * bytes_sent, bytes_received: wire bytes of the message connections, including headers,
+          acknowledgements and handshakes.
+        * lost: messages that a peer did not read.
+        * strangers: handshakes in progress.
+        * limited, crowded, refused_CAUSE: rejected connections.
+        * ``in:...`` and ``out:...``: groups received and sent, by outcome.
         """
         found = Counter(self._links.counters())
         found.update(self._listener.counts)
@@ -250,8 +260,7 @@ class Transport:
         self._left(peer, reason)
 
     def _revoked(self) -> None:
-        """Closes the connections of removed members after a newer revocation list; calls first, for
-        they carry pictures."""
+        """Closes the connections of revoked nodes, starting with calls, which carry images."""
         revoked = self.credentials.revocations.revoked
 
         def is_removed(connection: SecureConnection) -> bool:
@@ -274,7 +283,7 @@ class Transport:
             der = self.request(peer, "revocations", timeout=5)
             self._revoke(Caller(peer.node_id, peer.number, "node", peer.address), der)
         except (PeerError, MalformedMessage) as error:
-            _log.info("the newer revocation list of %s is rejected: %s", peer.node_id, error)
+            _log.info("rejected the newer revocation list from %s: %s", peer.node_id, error)
         finally:
             self._fetching = False
 

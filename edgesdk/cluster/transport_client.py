@@ -1,4 +1,4 @@
-"""Sends frame groups to peers, and requests to any node: the calling side of the transport."""
+"""The client side of the transport: sends frame groups to peers and requests to any node."""
 
 from __future__ import annotations
 
@@ -41,27 +41,28 @@ MAX_ANSWER_BYTES = 16 << 20
 _CONNECTIONS_A_PEER = 4
 _QUEUED, _QUEUED_BYTES = 64, 24 << 20
 _IDLE_SECONDS = 60.0
-_STAY_SECONDS = 0.02  # a thread costs more memory than a connection, and 0.3 ms to start
+_STAY_SECONDS = 0.02  # an idle thread uses more memory than a connection, and starts in 0.3 ms
 _M_ARENA_MAX = -8  # malloc.h
 _DIAL_SECONDS = 1.0
-# After a failed dial others fail with its cause, so that a dead peer costs one dial a period.
+# After a failed dial, calls fail with the same cause for this long, so a dead peer costs one dial
+# per period.
 _RETRY_NS = 100_000_000
-# An answer that comes a little late keeps its connection.
+# A slightly late response does not cost the connection.
 _GRACE_SECONDS = 0.1
 
 Reason = Literal[
     "cancelled",  # by the caller
-    "deadline",  # the time left ran out before an answer, here or at the peer
+    "deadline",  # the deadline passed before a response, locally or on the peer
     "unreachable",  # no connection to the peer's address
-    "certificate",  # TLS failed; the message says whose certificate and why
-    "identity",  # another node answers at the peer's address
+    "certificate",  # TLS failed; the message names the certificate and the cause
+    "identity",  # a different node is at the peer's address
     "lost",  # the connection broke with the call in flight
-    "overflow",  # too much waits to be sent to this peer
-    "busy",  # the peer holds too much
-    "token",  # the peer knows of no such accept
+    "overflow",  # the send queue for this peer is full
+    "busy",  # the peer's receive buffer is full
+    "token",  # the peer has no reservation for this token
     "failed",  # the peer could not run it
-    "unsendable",  # the peer ran it, and its values cannot travel
-    "malformed",  # the peer could not read it, or its answer cannot be read
+    "unsendable",  # the peer ran it, but the values cannot be sent
+    "malformed",  # the peer could not parse it, or its response is malformed
     "closed",  # this node, or the peer, is closing
 ]
 _PEERS_REASONS = {"busy", "token", "deadline", "failed", "unsendable", "malformed", "closed"}
@@ -70,10 +71,10 @@ _NO_WAY = {"unreachable", "silent", "not listening", "protocol", "refused"}
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Holds a peer's answer to a frame group.
+    """A peer's response to a frame group.
 
-    wire_ns: between handing over and the answer, less what the peer says that it held the group:
-    queues, link and coding of both ways.
+    *wire_ns* is the round-trip time minus the processing time reported by the peer. It covers
+    queueing, transfer and encoding in both directions.
     """
 
     body: bytes
@@ -84,8 +85,7 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class CallFailure:
-    """Says why a call has no answer. *sent*: whether the peer may have got the group, and run
-    it."""
+    """The reason a call failed. If *sent* is true, the peer may have received and run the group."""
 
     reason: Reason
     message: str
@@ -93,7 +93,7 @@ class CallFailure:
 
 
 class Addressee(Protocol):
-    """Describes a peer as calls need it (:class:`edgesdk.cluster.transport.Peer` is one)."""
+    """The attributes of a peer that a call needs; see :class:`edgesdk.cluster.transport.Peer`."""
 
     @property
     def node_id(self) -> str: ...
@@ -102,7 +102,7 @@ class Addressee(Protocol):
 
 
 class GroupCall:
-    """Represents a frame group on its way to a peer: a call that ends exactly once. Thread-safe."""
+    """A frame group in flight to a peer. The call ends exactly once. Thread-safe."""
 
     def __init__(
         self,
@@ -125,24 +125,24 @@ class GroupCall:
         self._lock = threading.Lock()
 
     def cancel(self) -> None:
-        """Ends the call as ``cancelled`` and tells the peer; does nothing after the end."""
+        """Ends the call as ``cancelled`` and notifies the peer. No effect if it has ended."""
         if self.over:
             return
         self.fail("cancelled", "cancelled")
-        # Only now: where the peer is told by the connection's end, that must not count as a loss.
+        # Notify after ending the call, so that aborting the connection is not reported as ``lost``.
         told = self._connection is None or self._client.tell_cancelled(self.node_id, self.token)
         if self._connection is not None and not told:
             self._connection.abort()
 
     def expire(self) -> None:
-        self.fail("deadline", f"no answer from {self.node_id} in the time left")
+        self.fail("deadline", f"no response from {self.node_id} before the deadline")
 
     def fail(self, reason: Reason, message: str) -> None:
-        """Ends the call without an answer; does nothing after the end."""
+        """Ends the call without a response. No effect if it has ended."""
         self.end(CallFailure(reason, message, self._connection is not None))
 
     def begin(self, connection: SecureConnection) -> Sequence[bytes] | None:
-        """Returns the parts, for *connection* sends them now; None if the call has ended."""
+        """Assigns the call to *connection* and returns its parts, or None if it has ended."""
         if time.monotonic_ns() >= self.deadline_ns:
             self.expire()
         with self._lock:
@@ -161,31 +161,31 @@ class GroupCall:
         try:
             self._done(outcome)
         except Exception:
-            log.exception("the handler of a group's outcome failed")
+            log.exception("the outcome handler of a frame group failed")
 
 
 @dataclass(eq=False, slots=True)
 class _PeerCalls:
-    """Holds the calls to one peer that wait, and its connections. Guarded by the client's lock."""
+    """The pending calls and connections of one peer. Guarded by the client's lock."""
 
     node_id: str
     address: Address
     news: threading.Condition
     waiting: deque[GroupCall] = field(default_factory=deque)
     connections: set[SecureConnection] = field(default_factory=set)
-    idle: list[SecureConnection] = field(default_factory=list)  # of them, those without a worker
-    workers: int = 0  # threads that send calls, each over its connection
-    free: int = 0  # of them, those that wait for a call
+    idle: list[SecureConnection] = field(default_factory=list)  # the connections without a worker
+    workers: int = 0  # sender threads, one per connection in use
+    free: int = 0  # workers that are waiting for a call
     gone: bool = False
     failure: tuple[Reason, str] = ("unreachable", "")
     retry_ns: int = 0
 
 
 class CallClient:
-    """Sends frame groups to peers, over up to four connections to each. Thread-safe.
+    """Sends frame groups to peers, using up to four connections per peer. Thread-safe.
 
-    connect: opens a connection to a peer; raises PeerError. tell_cancelled: tells the peer by a
-    message that nobody waits for a token any more; False if it could not.
+    connect: opens a connection to a peer, or raises PeerError.
+    tell_cancelled: sends the peer a cancel message for a token. Returns False if it could not.
     """
 
     def __init__(
@@ -201,7 +201,7 @@ class CallClient:
         self._open: set[GroupCall] = set()
         self._counts: Counter[str] = Counter()
         self._closed = False
-        # A thread a peer: each would leave some 130 KB in an arena of malloc's of its own.
+        # There is one thread per peer, and each would retain about 130 KB in its own malloc arena.
         if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
             mallopt(_M_ARENA_MAX, 2)
 
@@ -217,17 +217,18 @@ class CallClient:
     ) -> GroupCall:
         """Sends a group to the peer *to*, which accepted it with *token* (16 bytes). Never blocks.
 
-        parts: one a picture, as long as *header* says. done: called exactly once, on any thread,
-        also from inside this call; it must not block. Behind calls to a peer that is stuck one may
-        end later than its deadline: whoever cannot wait cancels it. A failure whose *sent* is true
-        may have been run by the peer all the same.
+        *parts* has one entry per image, with the sizes in *header*. *done* is called exactly once,
+        on any thread and possibly before this method returns. It must not block.
 
-        Raises ValueError if token, header and parts do not fit together.
+        A call queued behind a stuck one may end after its deadline; cancel it if that matters.
+        After a failure with *sent* true, the peer may still have run the group.
+
+        Raises ValueError if the token, header and parts are inconsistent.
         """
         if len(token) != TOKEN_BYTES:
-            raise ValueError(f"a token has {TOKEN_BYTES} bytes, not {len(token)}")
+            raise ValueError(f"a token must have {TOKEN_BYTES} bytes, not {len(token)}")
         if [len(part) for part in parts] != header.sizes:
-            raise ValueError("the parts are not as long as the header says")
+            raise ValueError("the part sizes do not match the header")
         call = GroupCall(self, to.node_id, token, header, parts, time_left_ns, done)
         known = self._peers.get(to.node_id)
         if known is not None and known.address != to.address:
@@ -239,7 +240,7 @@ class CallClient:
         return call
 
     def prepare(self, to: Addressee) -> None:
-        """Opens a connection for calls to a peer soon, unless there is one. Never blocks."""
+        """Opens a call connection to a peer in the background, unless one exists."""
         with self._lock:
             peer = self._calls_to(to)
             if not (self._closed or peer.connections or peer.workers) and (
@@ -291,17 +292,17 @@ class CallClient:
             self._counts["answered" if isinstance(outcome, Reply) else outcome.reason] += 1
 
     def _enqueue(self, to: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
-        """Puts *call* in its peer's queue, or returns why not. Holds the lock."""
+        """Queues *call* for its peer, or returns the reason for refusing it. Requires the lock."""
         size = call.payload_bytes
         if self._closed:
             return "closed", "this node is closing"
         if size > MAX_GROUP_BYTES:
-            return "overflow", f"a group of {size} bytes; at most {MAX_GROUP_BYTES} travel"
+            return "overflow", f"a group of {size} bytes exceeds the limit of {MAX_GROUP_BYTES}"
         self._open.add(call)
         peer = self._calls_to(to)
         waiting_bytes = sum(other.payload_bytes for other in peer.waiting)
         if peer.waiting and (len(peer.waiting) >= _QUEUED or waiting_bytes + size > _QUEUED_BYTES):
-            return "overflow", f"too much waits to be sent to {to.node_id}"
+            return "overflow", f"the send queue for {to.node_id} is full"
         if call.handed_ns < peer.retry_ns:
             return peer.failure
         peer.waiting.append(call)
@@ -330,14 +331,14 @@ class CallClient:
         threading.Thread(target=self._work, args=(peer,), name="cluster-call", daemon=True).start()
 
     def _work(self, peer: _PeerCalls) -> None:
-        """Sends calls over one connection while there are some; others may use it afterwards."""
+        """Sends queued calls over one connection, then returns it to the idle pool."""
         connection = self._connection(peer)
         if connection is not None:
             while (call := self._next(peer, connection)) is not None:
                 if not self._send(peer, call, connection):
                     connection.close()
                     break
-                del call  # what it holds is large
+                del call  # free its large payload before waiting
         with self._lock:
             peer.workers -= 1
             if connection is not None:
@@ -353,10 +354,10 @@ class CallClient:
                         unused.close()
 
     def _connection(self, peer: _PeerCalls) -> SecureConnection | None:
-        """Returns a connection that nobody uses, or a new one.
+        """Returns an idle connection, or opens a new one.
 
-        If there is none, the calls that wait fail, and further ones for a while: a dead peer shall
-        cost one dial a period.
+        If dialing fails, the pending calls fail, and so do new calls for a short time. This limits
+        a dead peer to one dial per period.
         """
         with self._lock:
             if peer.idle:
@@ -381,14 +382,14 @@ class CallClient:
         return connection
 
     def _next(self, peer: _PeerCalls, connection: SecureConnection) -> GroupCall | None:
-        """Waits a moment for a call; None if none comes, or the connection has ended meanwhile."""
+        """Waits briefly for a call. Returns None on timeout or if the connection has closed."""
         with self._lock:
             peer.news.wait_for(lambda: peer.waiting or peer.gone, _STAY_SECONDS)
             peer.free -= 1
             return peer.waiting.popleft() if peer.waiting and connection.is_idle() else None
 
     def _send(self, peer: _PeerCalls, call: GroupCall, connection: SecureConnection) -> bool:
-        """Sends *call* and waits for its answer; returns whether the connection is still good."""
+        """Sends *call*, waits for the response, and returns whether the connection is reusable."""
         deadline = call.deadline_ns / 1e9
         parts = call.begin(connection)
         outcome: Reply | CallFailure | None = None
@@ -412,7 +413,7 @@ class CallClient:
                 call.fail("lost", f"the connection to {peer.node_id} broke: {error}")
                 return False
         with self._lock:
-            peer.free += 1  # first, for whoever hears of the end may have the next call ready
+            peer.free += 1  # before call.end(), whose callback may submit the next call
         if outcome is not None:
             call.end(outcome)
         return True
@@ -431,10 +432,11 @@ def _read_reply(
 
 
 class NodeClient:
-    """Makes requests to one node, over one connection; a context manager. Not thread-safe.
+    """A context manager for requests to one node over one connection. Not thread-safe.
 
-    timeout: seconds, for connecting and for each request. expected: the node id that must answer.
-    Raises PeerError, whose cause says what is wrong with the connection, or that the node refuses.
+    *timeout* is in seconds and applies to connecting and to each request. *expected* is the id that
+    the node must have. Raises PeerError, whose cause identifies the connection problem or the
+    node's refusal.
     """
 
     def __init__(
@@ -463,7 +465,7 @@ class NodeClient:
         return self._connection.hello.version
 
     def request(self, verb: str, body: Any = None) -> Any:
-        """Returns the node's answer, of msgpack's types."""
+        """Returns the node's response as msgpack-compatible values."""
         connection, deadline = self._connection, time.monotonic() + self._timeout
         data = msgspec.msgpack.encode(body)
         with explained(connection.address):
@@ -476,7 +478,7 @@ class NodeClient:
             try:
                 return msgspec.msgpack.decode(answer)
             except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-                raise MalformedMessage(f"malformed answer: {error}") from None
+                raise MalformedMessage(f"malformed response: {error}") from None
 
     def close(self) -> None:
         self._connection.close()

@@ -1,13 +1,13 @@
-"""Opens TLS connections between members of a cluster, and reads and writes what travels on them.
+"""TLS connections between nodes, and their wire format.
 
-The side that listens says its hello first: in TLS 1.3 a client has ended its handshake before its
-certificate is judged, and what it waits for is then the refusal. A hello is a msgpack array after
-its length in two bytes.
+The listening side sends its hello first. In TLS 1.3 a client completes its handshake before the
+server has validated its certificate, so the client's first read returns either the hello or the
+rejection. A hello is a msgpack array with a two-byte length prefix.
 
-A call and its answer have the same frame: the lengths of header and payload (u32 each), the header,
-the payload. A header begins with a time in microseconds (u64: what is left to the caller; how long
-the peer took) and the call's token (16 bytes); a msgpack array follows. Elements that a newer
-version appends to any of these arrays are ignored.
+Calls and responses use the same framing: the header and payload lengths (u32 each), the header, and
+the payload. A header starts with a time in microseconds (u64: the caller's remaining time, or the
+peer's processing time) and the call's token (16 bytes), followed by a msgpack array. Elements that
+a newer version appends to any of these arrays are ignored.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Address = tuple[str, int]
 
 PROTOCOL = 1
 MESSAGES, CALLS = 1, 2
-"""What a connection is for; *kind* of its client's hello."""
+"""The purpose of a connection: the *kind* in the client's hello."""
 
 HANDSHAKE_SECONDS = 3.0
 MAX_MESSAGE = 4096
@@ -50,7 +50,7 @@ _LENGTHS = struct.Struct("!II")
 _FIXED = struct.Struct(f"!Q{TOKEN_BYTES}s")
 NO_TOKEN = bytes(TOKEN_BYTES)
 """Of requests, which need none."""
-# What is smaller goes out in one piece: copying it costs less than another record.
+# Smaller calls are sent in one write, because copying costs less than another TLS record.
 _JOINED_BYTES = 1 << 16
 
 # How long a refused peer may take to read the reason before the socket is closed under it.
@@ -63,11 +63,12 @@ _Text = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """Carries what both sides of a connection say first.
+    """The first message from each side of a connection.
 
-    kind: :data:`MESSAGES` or :data:`CALLS`. incarnation: a random number of the process, which
-    tells a restart. revocations: the number of the revocation list that the sender has. port: where
-    it listens, 0 if it does not.
+    kind: :data:`MESSAGES` or :data:`CALLS`.
+    incarnation: a random number per process, which reveals a restart.
+    revocations: the number of the sender's revocation list.
+    port: the sender's listening port, or 0.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
@@ -87,10 +88,9 @@ class CallHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AnswerHeader(msgspec.Struct, frozen=True, array_like=True):
-    """Describes an answer: *reason* is empty if it succeeded, else a code, which *message* explains
-    to people.
+    """The header of a response. *reason* is empty on success, or a code that *message* explains.
 
-    *provenance*: what produced the values of a group, packed by whoever ran it.
+    *provenance* describes what produced a group's values, packed by the node that ran it.
     """
 
     reason: Annotated[str, msgspec.Meta(max_length=32)] = ""
@@ -106,7 +106,7 @@ _answers = msgspec.msgpack.Decoder(AnswerHeader)
 
 @contextmanager
 def explained(address: Address) -> Iterator[None]:
-    """Turns what goes wrong with a connection into a PeerError that names *address* and cause."""
+    """Converts connection errors to a PeerError that names *address* and the cause."""
     where = f"{address[0]}:{address[1]}"
     try:
         yield
@@ -157,10 +157,13 @@ class SecureConnection:
                 left = max(0.001, deadline - time.monotonic())
                 plain = socket.create_connection(address, left, source)
             except socket.gaierror as error:
-                raise PeerError(f"no such name ({error.strerror})", cause="unreachable") from None
+                raise PeerError(
+                    f"cannot resolve the host name ({error.strerror})", cause="unreachable"
+                ) from None
             except TimeoutError:
                 raise PeerError(
-                    "no answer: the machine is off or not on this network, or a firewall drops TCP",
+                    "no response: the machine is off or not on this network, or a firewall drops "
+                    "TCP",
                     cause="unreachable",
                 ) from None
         return cls.greet(contexts, plain, address, hello, deadline=deadline, expected=expected)
@@ -182,13 +185,15 @@ class SecureConnection:
             try:
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 plain.settimeout(max(0.001, deadline - time.monotonic()))
-                # The name lets a proxy in front of several nodes tell for which one this is.
+                # The server name lets a proxy in front of several nodes route the connection.
                 name = _server_name(expected)
                 sock = secure = contexts.client().wrap_socket(plain, server_hostname=name)
                 connection = cls(secure, address, contexts.credentials, hello)
                 found = connection.subject.node_id
                 if expected is not None and found != expected:
-                    raise PeerError(f"{found} answers, not {expected}", cause="identity")
+                    raise PeerError(
+                        f"connected to {found}, but expected {expected}", cause="identity"
+                    )
                 connection.hello = connection._read_hello(deadline)
                 connection._write_hello(hello, deadline)
                 return connection
@@ -251,10 +256,10 @@ class SecureConnection:
         self.used = time.monotonic()
 
     def is_idle(self) -> bool:
-        """Returns whether the peer has neither closed the connection nor said anything more."""
+        """Returns whether the connection is open and has no unread data."""
         try:
             self.sock.setblocking(False)
-            # Past OpenSSL, which would take what it finds.
+            # Bypass OpenSSL, which would consume the data.
             socket.socket.recv(self.sock, 1, socket.MSG_PEEK)
         except BlockingIOError:
             return True
@@ -272,7 +277,7 @@ class SecureConnection:
         self.sock.close()
 
     def close_gently(self) -> None:
-        """Closes it once the peer has had a moment to read what was said last."""
+        """Closes the connection after giving the peer a moment to read the last data."""
         _close_gently(self.sock)
 
     def _allow(self, deadline: float) -> None:
@@ -288,7 +293,7 @@ class SecureConnection:
     def _read_hello(self, deadline: float) -> Hello:
         (length,) = _LENGTH.unpack(self.read(_LENGTH.size, deadline))
         if length > _MAX_HELLO:
-            raise MalformedMessage(f"a hello of {length} bytes: at most {_MAX_HELLO} are read")
+            raise MalformedMessage(f"a hello of {length} bytes exceeds the limit of {_MAX_HELLO}")
         try:
             return _hellos.decode(self.read(length, deadline))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -312,12 +317,14 @@ class MessageLink:
         self._lock = threading.Lock()
         self._open = True
         self._received = b""
-        # What OpenSSL could not write yet: it wants the same bytes again.
+        # Unsent data. OpenSSL requires a retry with the same bytes.
         self._kept = b""
 
     def write(self, data: bytes) -> bool:
-        """Sends a message without waiting; a full socket loses it.
-        Returns False if the loop must be told to call :meth:`flush` once there is room."""
+        """Sends a message without blocking. It is lost if the socket is full.
+
+        Returns False if the loop must call :meth:`flush` when the socket is writable.
+        """
         with self._lock:
             if not self._open:
                 return True
@@ -330,7 +337,7 @@ class MessageLink:
             return self._push()
 
     def flush(self) -> bool:
-        """Sends what was kept; returns whether nothing is left."""
+        """Sends the buffered data, and returns whether all of it was sent."""
         with self._lock:
             return not self._kept or not self._open or self._push()
 
@@ -379,7 +386,9 @@ class MessageLink:
         while len(data) - at >= _LENGTH.size:
             end = at + _LENGTH.size + _LENGTH.unpack_from(data, at)[0]
             if end - at - _LENGTH.size > MAX_MESSAGE:
-                raise MalformedMessage(f"a message of {end - at} bytes: over {MAX_MESSAGE}")
+                raise MalformedMessage(
+                    f"a message of {end - at} bytes exceeds the limit of {MAX_MESSAGE}"
+                )
             if len(data) < end:
                 break
             messages.append(data[at + _LENGTH.size : end])
@@ -392,7 +401,7 @@ class MessageLink:
         all headers, acknowledgements and the handshake; no bytes once it is closed."""
         try:
             info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            whole = info.ljust(_TCP_INFO.size, b"\0")  # an older kernel tells less
+            whole = info.ljust(_TCP_INFO.size, b"\0")  # older kernels return fewer fields
             received, segments_out, segments_in, sent = _TCP_INFO.unpack(whole)
         except OSError:
             received = segments_out = segments_in = sent = 0
@@ -416,7 +425,9 @@ def write_frame(
     """Writes a call or an answer, whose payload is *parts*, one after the other."""
     packed = _FIXED.pack(max(0, time_ns) // 1000, token) + _encoder.encode(header)
     if len(packed) > MAX_HEADER_BYTES:
-        raise MalformedMessage(f"a header of {len(packed)} bytes; at most {MAX_HEADER_BYTES} go")
+        raise MalformedMessage(
+            f"a header of {len(packed)} bytes exceeds the limit of {MAX_HEADER_BYTES}"
+        )
     size = sum(map(len, parts))
     first = _LENGTHS.pack(len(packed), size) + packed
     if size <= _JOINED_BYTES:
@@ -434,7 +445,7 @@ def _read_header(
     deadline: float,
 ) -> tuple[int, bytes, _Header]:
     if not _FIXED.size < size <= MAX_HEADER_BYTES:
-        raise MalformedMessage(f"a header of {size} bytes; at most {MAX_HEADER_BYTES} are read")
+        raise MalformedMessage(f"a header of {size} bytes exceeds the limit of {MAX_HEADER_BYTES}")
     data = connection.read(size, deadline)
     time_us, token = _FIXED.unpack_from(data)
     try:
@@ -469,13 +480,13 @@ def read_answer(
     """
     header_size, size = _LENGTHS.unpack(connection.read(_LENGTHS.size, deadline))
     held_us, echoed, header = _read_header(connection, header_size, _answers, deadline)
-    # Its words go into results and terminals: what does not print is taken out of them.
+    # The peer's text ends up in results and terminals, so replace unprintable characters.
     words = "".join(c if c.isprintable() else " " for c in header.message)
     header = msgspec.structs.replace(header, message=words)
     if header.reason == "malformed" and echoed == NO_TOKEN:
-        raise MalformedMessage(f"the peer could not read it: {words}")
+        raise MalformedMessage(f"the peer could not parse the call: {words}")
     if echoed != token or size > most:
-        raise MalformedMessage(f"an answer of {size} bytes to another call, or too long a one")
+        raise MalformedMessage(f"a response of {size} bytes is too long or belongs to another call")
     return held_us, header, connection.read(size, deadline) if size else b""
 
 
@@ -488,8 +499,10 @@ def _server_name(node_id: str | None) -> str | None:
 
 
 def _close_gently(sock: ssl.SSLSocket) -> None:
-    """Closes it once the peer has read what was said last: a socket that is closed with something
-    unread in it sends a reset, which overtakes the reason."""
+    """Closes the socket after the peer has read the last data.
+
+    Closing a socket with unread input sends a reset, which could overtake the error message.
+    """
     with suppress(OSError):
         socket.socket.shutdown(sock, socket.SHUT_WR)
         deadline = time.monotonic() + _LINGER_SECONDS

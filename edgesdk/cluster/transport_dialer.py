@@ -1,4 +1,4 @@
-"""Dials the addresses of nodes: which, when, and why it failed."""
+"""Schedules connection attempts to node addresses and records why they failed."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ _HOPELESS_NS = 30 * _SECOND
 class DialFailure(NamedTuple):
     """Describes the last failed connection with an address.
 
-    at_ns: CLOCK_MONOTONIC. dialled: this node began it; else somebody else knocked here.
+    *at_ns* is on CLOCK_MONOTONIC. *dialled* is true for outgoing and false for incoming
+    connections.
     """
 
     address: Address
@@ -51,11 +52,15 @@ class DialFailure(NamedTuple):
 
 
 class Dialer:
-    """Connects with addresses, each on a thread of its own, and tries them again by a schedule.
+    """Dials addresses, each on its own thread, and retries them on a schedule.
 
-    Not thread-safe but for :meth:`failures`: it belongs to the loop on which *post* calls a
-    function. own: this node's address. source: the address to dial from, None for any. opened:
-    told that somebody listens at an address. connected, failed: told what came of it.
+    Only :meth:`failures` is thread-safe. Call the other methods on the loop that *post* runs
+    functions on.
+
+    own: this node's address.
+    source: the local address to dial from, or None for any.
+    opened: called when an address accepts a TCP connection.
+    connected, failed: called with the outcome.
     """
 
     def __init__(
@@ -114,7 +119,7 @@ class Dialer:
         return list(self._failures.values())
 
     def _connect(self, address: Address) -> None:
-        """Connects with *address*, on a thread of its own, and tells the loop what came of it."""
+        """Connects to *address* on a separate thread, and posts the outcome to the loop."""
         try:
             with explained(address):
                 plain = socket.create_connection(address, _CONNECT_SECONDS, self._source)
@@ -152,7 +157,7 @@ def look_up(
 class _Try:
     due_ns: int
     wait_ns: int = _FIRST_NS
-    until_ns: int | None = None  # None: for ever
+    until_ns: int | None = None  # None: no limit
     dialled: bool = False
     hopeless: bool = False
 
@@ -166,7 +171,7 @@ class DialSchedule:
         self._tries: OrderedDict[Address, _Try] = OrderedDict()
 
     def want(self, address: Address, now_ns: int, *, forever: bool = False) -> None:
-        """Adds *address*, due now; it is tried for ever, or until 15 minutes from now."""
+        """Adds *address*, due now. It is retried indefinitely or for 15 minutes."""
         known = self._tries.get(address)
         until = None if forever else now_ns + _HINT_NS
         if known is not None:

@@ -1,4 +1,4 @@
-"""Accepts connections, and lets members in only."""
+"""Accepts incoming connections and admits only authenticated nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from edgesdk.errors import ClusterError, PeerError
 
 log = logging.getLogger(__name__)
 
-# With 128 a newcomer waits a second for its turn while strangers knock thousands of times.
+# With a backlog of 128, a connection flood delays a legitimate node by a second.
 _BACKLOG = 1024
 _STRANGERS, _STRANGERS_A_HOST = 64, 16
 _KNOWN_HOSTS = 1024
@@ -35,15 +35,15 @@ _Key = TypeVar("_Key")
 
 
 class Listener:
-    """Accepts connections, and gives each a thread for its handshake. Any thread closes it.
+    """Accepts connections and runs each handshake on its own thread. Any thread may close it.
 
-    accepted: told of each authenticated member on that thread, which is its own. refused: told of
-    each handshake that failed.
+    *accepted* is called on that thread for each authenticated node, and may keep the thread.
+    *refused* is called for each failed handshake.
 
-    Strangers have 3 s to begin a handshake and 3 s for it; 64 of them are heard at once, 16 of one
-    host, and the oldest goes where there is no room: who holds connections open without a word
-    keeps nobody out. A host may begin 20 handshakes a second, all together 100 beside the first of
-    each host; a host of which a member was authenticated has a hundred of its own.
+    Unauthenticated clients have 3 s to start a handshake and 3 s to complete it. At most 64 are
+    served at once, and 16 per host. The oldest is evicted when a limit is reached, so idle
+    connections lock nobody out. A host may start 20 handshakes per second, and all hosts together
+    100, not counting each host's first. A host with an authenticated node has its own limit of 100.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Listener:
         self._first = RateLimiter(rate=1, burst=1, total=500, now_ns=now)
         self._more = RateLimiter(rate=20, burst=20, total=100, now_ns=now)
         self._members = RateLimiter(rate=100, burst=200, total=1000, now_ns=now)
-        # Whoever knocks all day shall not fill the log.
+        # A persistent client must not fill the log.
         self._words = TokenBucket(0.1, 20, now)
         self.counts: Counter[str] = Counter()
         """Connections that came to nothing: ``limited``, ``crowded``, ``refused_CAUSE``."""
@@ -101,8 +101,10 @@ class Listener:
         return len(self._strangers)
 
     def _accept(self) -> None:
-        """Gives each connection a thread once it has said something, as members do at once: who
-        connects thousands of times without a word costs a few descriptors."""
+        """Starts a thread for a connection only once it has sent data, as nodes do immediately.
+
+        A flood of silent connections therefore costs only a few descriptors.
+        """
         poll = self._poll
         silent: dict[int, _Silent] = {}  # by descriptor, oldest first
 
@@ -132,7 +134,7 @@ class Listener:
             one.sock.close()
 
     def _accepted_now(self) -> Iterator[_Silent]:
-        """Accepts who waits, 64 at most, and closes what is too many."""
+        """Accepts up to 64 pending connections, and closes those over the limits."""
         for _ in range(_STRANGERS):
             try:
                 plain, name = self._socket.accept()
@@ -156,7 +158,7 @@ class Listener:
         return self._first.take(host, now) or self._more.take(host, now)
 
     def _begin(self, plain: socket.socket, address: Address) -> None:
-        """Starts the handshake, on a thread of its own."""
+        """Starts the handshake on a new thread."""
         try:
             stranger = self._contexts.server().wrap_socket(
                 plain, server_side=True, do_handshake_on_connect=False
@@ -195,7 +197,7 @@ class Listener:
 
 @dataclass(frozen=True, slots=True)
 class _Silent:
-    """Holds a connection that has said nothing yet, and until when it may (time.monotonic())."""
+    """A connection that has sent nothing yet, and its deadline (time.monotonic())."""
 
     sock: socket.socket
     address: Address
@@ -203,9 +205,9 @@ class _Silent:
 
 
 def _in_the_way(hosts: Mapping[_Key, str], host: str) -> _Key | None:
-    """Returns who must go before another stranger of *host* is heard: the oldest, if any.
+    """Returns the oldest client to evict before another from *host* is served, if any.
 
-    hosts: those of the strangers that are heard now, oldest first.
+    *hosts* lists the hosts of the current unauthenticated clients, oldest first.
     """
     same = [key for key, one in hosts.items() if one == host]
     if len(same) >= _STRANGERS_A_HOST:

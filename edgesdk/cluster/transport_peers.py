@@ -1,7 +1,7 @@
-"""Keeps a lasting connection with each peer: dials, exchanges messages, notices when one ends.
+"""Maintains a persistent connection to each peer: dialing, messaging and failure detection.
 
-A message is a length in two bytes and a body, whose first byte is its kind: 0x01 to 0x7f are the
-balancer's, the others stand here, and kinds of a newer version are ignored.
+A message is a two-byte length followed by a body whose first byte is its kind. Kinds 0x01 to 0x7f
+belong to the balancer, and the others are defined here. Unknown kinds are ignored.
 """
 
 from __future__ import annotations
@@ -43,11 +43,12 @@ _MS = 1_000_000
 _SECOND = 1_000 * _MS
 _LATE_NS = 20 * _MS
 _TICK_NS, _BUSY_TICK_NS = 250 * _MS, 20 * _MS
-# A peer whose connection broke is gone unless another is up by then; where something listens still,
-# it is busy, or somebody resets connections, and it has the time of a handshake.
+# A peer whose connection broke is considered gone unless it reconnects within _BROKEN_NS. If its
+# port still accepts connections, it is busy or connections are being reset, so it gets the
+# handshake timeout.
 _BROKEN_NS, _REDIAL_NS = 300 * _MS, 10 * _MS
 _LISTENING_NS = int(HANDSHAKE_SECONDS * _SECOND)
-# TCP waits ever longer before it sends again: a second connection does not.
+# TCP backs off exponentially between retransmissions, so a second connection recovers sooner.
 _BESIDE_NS, _UNHEARD_NS = 250 * _MS, 200 * _MS
 _SPARE_NS = 1 * _SECOND
 _EXPIRY_NS = 30 * _SECOND
@@ -58,7 +59,7 @@ _WORTH_REDIALLING = {"silent", "not listening", "restarted"}
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Describes an authenticated node. *incarnation* differs after each restart of its process."""
+    """An authenticated node. *incarnation* changes whenever its process restarts."""
 
     number: int
     node_id: str
@@ -68,15 +69,15 @@ class Peer:
     expires: datetime
     incarnation: int = 0
     serial: int = 0
-    """Of its certificate."""
+    """The expiry time of its certificate."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransportLimits:
-    """Sets the limits and timeouts for peers; nanoseconds.
+    """Limits and timeouts for peer connections. Times are in nanoseconds.
 
-    silence_ns: a peer not heard for so long has left; it is pinged from keepalive_ns on; both are
-    twelve times as long for a peer that neither sent nor was sent a message for idle_ns.
+    A peer is pinged after *keepalive_ns* of silence and considered gone after *silence_ns*. Both
+    are twelve times as long if no message was exchanged with the peer for *idle_ns*.
     """
 
     max_peers: int = 256
@@ -87,27 +88,29 @@ class TransportLimits:
 
 @dataclass(eq=False, slots=True)
 class _PeerState:
-    """Holds a peer and its links, newest last; only the loop changes it."""
+    """A peer and its links, newest last. Only the event loop modifies it."""
 
     peer: Peer
     links: list[MessageLink]
     heard_ns: int
     used_ns: int
     revocations: int
-    list_ns: int = 0  # its revocation list is not asked for before
+    list_ns: int = 0  # earliest time to request its revocation list again
     pinged_ns: int = 0
     broken_ns: int = 0  # when its last link broke
-    until_ns: int = 0  # when it is gone, if no link is up by then
+    until_ns: int = 0  # reconnect deadline, after which it is considered gone
     dial_ns: int = 0
 
 
 class PeerLinks:
-    """Keeps a connection with each peer, on one thread, which also calls the callbacks.
+    """Maintains a connection to each peer on one thread, which also runs the callbacks.
 
-    The callbacks are those of :class:`edgesdk.cluster.transport.Transport`. cancelled(number,
-    token): a peer waits no more for what it sent with that token. outdated(peer): that peer has a
-    newer revocation list; returns whether it is fetched now. hello: what to say to whom this node
-    dials. source: the address to dial from, None for any.
+    In addition to the callbacks of :class:`edgesdk.cluster.transport.Transport`:
+
+    cancelled(number, token): the peer no longer waits for the group sent with that token.
+    outdated(peer): the peer has a newer revocation list. Returns whether a fetch was started.
+    hello: builds the hello for outgoing connections.
+    source: the local address to dial from, or None for any.
     """
 
     def __init__(
@@ -139,9 +142,9 @@ class PeerLinks:
         self._woken = True
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cluster", daemon=True)
-        # Only the loop changes these; others read single entries.
+        # Only the event loop modifies these. Other threads read single entries.
         self._peers: dict[int, _PeerState] = {}
-        self._links: dict[MessageLink, _PeerState | None] = {}  # None: nobody listens any more
+        self._links: dict[MessageLink, _PeerState | None] = {}  # None: the link is ignored
         self._dialer = Dialer(
             contexts,
             hello,
@@ -159,7 +162,7 @@ class PeerLinks:
         self._thread.start()
 
     def close(self) -> None:
-        """Says good-bye to every peer; no callback comes after. Idempotent."""
+        """Sends a goodbye to every peer. No callback runs afterwards. Idempotent."""
         if not self._ended.is_set():
             self._ended.set()
             self._knock()
@@ -179,11 +182,11 @@ class PeerLinks:
         self._post(partial(self._dialer.note, address, error, dialled=False))
 
     def refresh(self) -> None:
-        """Cuts off who is on the revocation list, and tells the others that it is newer."""
+        """Disconnects revoked peers and announces the newer revocation list to the others."""
         self._post(self._refresh)
 
     def counters(self) -> Mapping[str, int]:
-        """Returns messages and bytes since the start, and the number of peers."""
+        """Returns cumulative message and byte counts, and the number of peers."""
         found = Counter(self._totals)
         for link in list(self._links):
             found.update(link.counts())
@@ -191,9 +194,10 @@ class PeerLinks:
         return found
 
     def reach(self, host: str, port: int, *, forever: bool = False) -> None:
-        """Tries to meet the node at this address: for ever (a seed), or for 15 minutes (a hint).
+        """Keeps dialing this address: indefinitely for a seed, or for 15 minutes for a hint.
 
-        A name is looked up in a thread of its own; that of a seed every 30 s, for it may move.
+        Host names are resolved on a separate thread. A seed's name is resolved again every 30 s
+        because its address may change.
         """
         try:
             address = (str(ipaddress.ip_address(host)), port)
@@ -205,13 +209,13 @@ class PeerLinks:
             self._post(self._want, address, forever)
 
     def send(self, number: int, data: bytes) -> bool:
-        """Sends *data*, ``MAX_MESSAGE`` bytes at most, to a peer; False if it is not reachable.
+        """Sends *data* to a peer without blocking. Returns False if the peer is unreachable.
 
-        Never waits. True promises nothing: where the peer does not read, messages are lost. Raises
-        ValueError for one that is too long.
+        True does not guarantee delivery: messages are lost if the peer stops reading. Raises
+        ValueError if *data* is longer than ``MAX_MESSAGE`` bytes.
         """
         if len(data) > MAX_MESSAGE:
-            raise ValueError(f"a message of {len(data)} bytes: over {MAX_MESSAGE}")
+            raise ValueError(f"a message of {len(data)} bytes exceeds the limit of {MAX_MESSAGE}")
         state = self._peers.get(number)
         if state is None:
             return False
@@ -226,11 +230,11 @@ class PeerLinks:
         return [state.peer for state in list(self._peers.values())]
 
     def failures(self) -> list[DialFailure]:
-        """Returns the addresses whose last connection failed, and why; the 256 newest."""
+        """Returns the 256 most recent addresses whose last connection failed, with the cause."""
         return self._dialer.failures()
 
     def tell_cancelled(self, node_id: str, token: bytes) -> bool:
-        """Tells a peer that nobody waits for *token* any more; False if it is not reachable."""
+        """Notifies a peer that the call with *token* is cancelled. False if it is unreachable."""
         found = (s for s in list(self._peers.values()) if s.peer.node_id == node_id)
         return any(self._write(state, bytes([CANCEL]) + token) for state in found)
 
@@ -261,13 +265,13 @@ class PeerLinks:
                 break
             now = time.monotonic_ns()
             late = now - due
-            if late <= _LATE_NS:  # as the selector is: it counts in milliseconds
+            if late <= _LATE_NS:  # normal jitter: the selector has millisecond resolution
                 late = 0
             else:
                 self._excuse(late)
             if now >= self._next_ns:
-                # By the same clock reading: if this thread is held up from here on, the next round
-                # is late by as much, and forgives the peers before it judges them.
+                # Reuse the same clock reading. If this thread stalls from here on, the next
+                # iteration sees the delay and extends the peers' timeouts before checking them.
                 self._do(self._tick, now)
             if self._woken or late or (timer_ns is not None and now >= timer_ns):
                 self._woken = False
@@ -279,12 +283,14 @@ class PeerLinks:
         self._say_goodbye()
 
     def _do(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls a listener or a part of the loop: whatever a peer has found there, the others must
-        not pay for it. A timer that failed is called again after a second."""
+        """Calls a listener or a loop step, so that an error caused by one peer affects no others.
+
+        A timer that failed is retried after one second.
+        """
         try:
             return call(*arguments)
         except Exception:
-            _log.exception("the cluster's transport met a bug in edgesdk")
+            _log.exception("unexpected error in the cluster transport (a bug in edgesdk)")
             return time.monotonic_ns() + _SECOND
 
     def _hear_ring(self, mask: int) -> None:
@@ -292,7 +298,7 @@ class PeerLinks:
             self._rung.recv(4096)
 
     def _excuse(self, late_ns: int) -> None:
-        """Extends all peers' timeouts by the time for which this node itself was held up."""
+        """Extends all peers' timeouts by the duration of this node's own stall."""
         for state in self._peers.values():
             state.heard_ns += late_ns
             state.used_ns += late_ns
@@ -317,13 +323,13 @@ class PeerLinks:
         return {state.peer.address for state in self._peers.values()}
 
     def _listens(self, address: Address) -> None:
-        """Gives a peer whose connection broke more time, since somebody listens there still."""
+        """Extends the reconnect deadline of a peer whose port still accepts connections."""
         for state in self._peers.values():
             if state.peer.address == address and not state.links:
                 state.until_ns = max(state.until_ns, state.broken_ns + _LISTENING_NS)
 
     def _unreached(self, address: Address, error: PeerError) -> bool:
-        """Notes that *address* was dialled in vain; returns whether for the first time."""
+        """Records a failed attempt to dial *address*, and returns whether it was the first."""
         is_first, now = self._dialer.note(address, error, dialled=True), time.monotonic_ns()
         for state in list(self._peers.values()):
             if state.peer.address == address and not state.links:
@@ -361,7 +367,7 @@ class PeerLinks:
         self._dialer.reached(address, now)
         state = self._peers.get(peer.number)
         if state is not None and state.peer.incarnation != peer.incarnation:
-            # What is left of the process before may speak on, but nobody listens to it.
+            # Ignore anything that still arrives from the peer's previous process.
             for old in state.links:
                 self._links[old] = None
             state.links.clear()
@@ -373,7 +379,7 @@ class PeerLinks:
             state = self._peers[peer.number] = _PeerState(peer, [], now, now, hello.revocations)
         elif state.links:
             peer = replace(peer, address=state.peer.address)
-        # Heard again after a silence, it is worth asking at once.
+        # Announce a peer that is back after a silence, so that it gets offers immediately.
         is_news = is_news or peer != state.peer or _is_unheard(state, now)
         state.peer = peer
         state.heard_ns = now
@@ -383,7 +389,7 @@ class PeerLinks:
         if is_news:
             self._do(self._joined, peer)
         self._next_ns = min(self._next_ns, now + _BUSY_TICK_NS)
-        self._ready(link)  # something may have come with the hello
+        self._ready(link)  # messages may have arrived together with the hello
 
     def _met_itself(self, link: MessageLink, address: Address) -> None:
         link.close()
@@ -391,7 +397,7 @@ class PeerLinks:
             self._dialer.own.add(address)
             self._dialer.schedule.forget(address)
             return
-        told = f"{address[0]}:{address[1]} uses this node's bundle: each node needs one of its own"
+        told = f"{address[0]}:{address[1]} uses this node's bundle: each node needs its own"
         if self._unreached(address, PeerError(told, cause="identity")):
             _log.warning("%s (edgesdk cluster add NAME)", told)
 
@@ -401,7 +407,7 @@ class PeerLinks:
             self._leave(oldest, "evicted", bye=True)
 
     def _watch(self, link: MessageLink) -> None:
-        """Calls :meth:`_ready` once *link* has room again."""
+        """Calls :meth:`_ready` once *link* is writable again."""
         if link in self._links:
             events = selectors.EVENT_READ | selectors.EVENT_WRITE
             self._selector.modify(link.sock, events, partial(self._ready, link))
@@ -421,7 +427,7 @@ class PeerLinks:
         if messages and state is not None:
             state.heard_ns = time.monotonic_ns()
         for message in messages:
-            # A callback or a good-bye may have ended it meanwhile.
+            # A callback or a goodbye may have closed the link in the meantime.
             state = self._links.get(link)
             if state is not None and message:
                 self._take(state, message)
@@ -444,8 +450,10 @@ class PeerLinks:
             self._look_at_lists()
 
     def _broken(self, link: MessageLink) -> None:
-        """Handles a connection that ended without a good-bye: a forged reset, a changed network, or
-        the end of the peer's process. Dialling it again tells which."""
+        """Handles a connection that ended without a goodbye.
+
+        The cause may be a forged reset, a network change or the peer's exit. Redialing shows which.
+        """
         state = self._links.get(link)
         self._close(link)
         if state is None or link not in state.links:
@@ -479,8 +487,7 @@ class PeerLinks:
         self._do(self._left, state.peer, reason)
 
     def _refresh(self) -> None:
-        """Disconnects the members on a newer revocation list, and tells the other peers of the
-        list."""
+        """Disconnects newly revoked peers and announces the revocation list to the others."""
         news = bytes([REVOCATIONS]) + _NUMBER.pack(self._credentials.revocations.number)
         for state in list(self._peers.values()):
             serials = [link.connection.certificate.serial_number for link in state.links]
@@ -490,12 +497,12 @@ class PeerLinks:
                 self._write(state, news)
 
     def _look_at_lists(self) -> None:
-        """Tells of a peer that has a newer revocation list."""
+        """Reports a peer that has a newer revocation list."""
         now = time.monotonic_ns()
         for state in self._peers.values():
             newer = state.revocations > self._credentials.revocations.number
             if newer and now >= state.list_ns and self._outdated(state.peer):
-                state.list_ns = now + _LIST_NS  # it may fail, and a peer may say what is not so
+                state.list_ns = now + _LIST_NS  # the fetch may fail, or the claim may be false
                 return
 
     def _tick(self, now: int) -> None:
@@ -514,7 +521,7 @@ class PeerLinks:
         self._next_ns = following if dial_ns is None else min(following, max(dial_ns, now + _MS))
 
     def _look_at(self, state: _PeerState, now: int) -> bool:
-        """Looks whether a peer is still there; returns whether to look again soon."""
+        """Checks whether a peer is alive, and returns whether to check again soon."""
         if not state.links:
             if now >= state.until_ns:
                 self._leave(state, "silent")
@@ -547,6 +554,6 @@ class PeerLinks:
 
 
 def _is_unheard(state: _PeerState, now: int) -> bool:
-    """Returns whether the peer has not answered what was sent to it last."""
+    """Returns whether the peer has been silent since the last message sent to it."""
     sent = bool(state.links) and state.links[-1].sent_ns > state.heard_ns
     return sent and now - state.heard_ns > _UNHEARD_NS

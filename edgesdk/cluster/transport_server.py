@@ -1,4 +1,4 @@
-"""Answers the calls of members."""
+"""The server side of the transport: handles frame groups and requests from other nodes."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ MAX_REQUEST_BYTES = 1 << 20
 _CALL_CONNECTIONS_A_MEMBER, _CALL_CONNECTIONS = 8, 512
 _HELD_BYTES = 24 << 20
 _LONGEST_NS = 60_000_000_000
-_IDLE_SECONDS = 120.0  # twice what callers keep them
+_IDLE_SECONDS = 120.0  # twice the clients' idle timeout
 _HEADER_SECONDS = 3.0
 _ANSWER_SECONDS = 10.0
-_LOOK_SECONDS = 0.02  # between two looks whether the caller of a group is still there
-# A cancel overtakes its group where that is large.
+_LOOK_SECONDS = 0.02  # interval for checking that a group's caller is still connected
+# The number of early cancellations to keep: a cancel message can overtake a large group.
 _REMEMBERED = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Identifies the calling node, by its certificate."""
+    """The calling node, as identified by its certificate."""
 
     node_id: str
     number: int
@@ -55,10 +55,11 @@ BOTH_ROLES: frozenset[Role] = frozenset({"node", "operator"})
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """Defines who may call a verb, and the function *answer* that gets the caller and the body,
-    both of msgpack's types.
+    """The handler of a verb, and the roles that may call it.
 
-    It runs on a connection's thread, several at once. An EdgeError of it is told to the caller.
+    *answer* receives the caller and the request body. The body and the return value are
+    msgpack-compatible. It runs on a connection's thread and may be called concurrently. An
+    EdgeError that it raises is returned to the caller.
     """
 
     answer: Callable[[Caller, Any], Any]
@@ -67,12 +68,11 @@ class Handler:
 
 
 class IncomingGroup:
-    """Represents a frame group that a peer sent; it ends by :meth:`reply`, :meth:`fail`, or its
-    deadline.
+    """A frame group from a peer. It ends with :meth:`reply`, :meth:`fail` or its deadline.
 
-    *origin* is the sender's number. *parts* are read-only views of the pictures' bytes, valid as
-    long as they are held and let go of here at the end; *deadline_ns* is on this node's
-    ``time.monotonic_ns()``. Thread-safe.
+    *origin* is the sender's number. *parts* are read-only views of the encoded images. They stay
+    valid while referenced, and this object drops its references when the group ends. *deadline_ns*
+    is on this node's ``time.monotonic_ns()`` clock. Thread-safe.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class IncomingGroup:
         self.answer: tuple[AnswerHeader, bytes] | None = None
         self._ended = threading.Condition()
         self.cancelled = False
-        """Whether the sender no longer waits: it cancelled, or the deadline is past."""
+        """Whether the sender has stopped waiting, because it cancelled or the deadline passed."""
 
     @property
     def time_left_ns(self) -> int:
@@ -94,25 +94,23 @@ class IncomingGroup:
 
     @property
     def ending(self) -> str:
-        """Returns how the group ended, as it is counted: ``answered``, ``cancelled``, ``deadline``,
-        ``refused:...``"""
+        """The outcome as counted: ``answered``, ``cancelled``, ``deadline`` or ``refused:...``."""
         reason = "" if self.answer is None else self.answer[0].reason
         if self.cancelled:
             return reason
         return f"refused:{reason}" if reason else "answered"
 
     def reply(self, body: bytes, provenance: bytes = b"") -> bool:
-        """Answers with packed values, at most 8 MiB of them; False if it had ended before.
+        """Responds with up to 8 MiB of packed values. Returns False if the group has ended.
 
-        *provenance*: what produced them, at most 4 KiB, for the origin's own records.
+        *provenance* (up to 4 KiB) describes what produced the values, for the origin's records.
         """
         if len(body) > MAX_REPLY_BYTES or len(provenance) > 4 << 10:
-            return self.fail("failed", f"an answer of {len(body)} bytes is too large")
+            return self.fail("failed", f"a response of {len(body)} bytes is too large")
         return self._end(AnswerHeader(provenance=provenance), body)
 
     def fail(self, reason: str, message: str = "") -> bool:
-        """Refuses the call: ``token`` unknown, ``busy``, ``failed``...; False if it had ended
-        before."""
+        """Rejects the call with a reason such as ``token`` or ``busy``; False if it has ended."""
         return self._end(AnswerHeader(reason, message[:1000]), b"")
 
     def cancel(self, reason: str = "cancelled") -> None:
@@ -122,14 +120,14 @@ class IncomingGroup:
                 self.fail(reason)
 
     def take(self, payload: memoryview) -> None:
-        """Takes the pictures, which follow one another in *payload*."""
+        """Stores the images, which lie back to back in *payload*."""
         parts = split(payload, self.header.sizes)
         with self._ended:
             if self.answer is None:
                 self.parts = parts
 
     def wait(self, connection: SecureConnection) -> bool:
-        """Waits for the end; False if the connection over which it came ended before."""
+        """Waits for the group to end. Returns False if its connection closes first."""
         with self._ended:
             while self.answer is None:
                 left_ns = self.time_left_ns
@@ -153,12 +151,14 @@ class IncomingGroup:
 
 
 class CallServer:
-    """Answers calls, each connection on a thread of its own. Thread-safe.
+    """Handles incoming calls with one thread per connection. Thread-safe.
 
-    arrived: told of each frame group, on that thread, and may decode there; several at once. known:
-    asked first, whether that origin was given that token. What groups hold is bounded by 24 MB in
-    all; a member may have as much as it leaves free for others (dynamic thresholds: A. K. Choudhury
-    and E. L. Hahne, IEEE/ACM Transactions on Networking 6(2), 1998), so nobody is shut out.
+    arrived: called on that thread for each frame group, possibly concurrently. It may decode.
+    known: called first, to check that the origin was given the token.
+
+    Groups may occupy 24 MB in total. To prevent starvation, one peer may use only as much as
+    remains free for the others (dynamic thresholds: A. K. Choudhury and E. L. Hahne, IEEE/ACM
+    Transactions on Networking 6(2), 1998).
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class CallServer:
         self._closed = False
 
     def serve(self, connection: SecureConnection) -> None:
-        """Answers the calls that come over *connection* until it ends, and closes it."""
+        """Handles calls on *connection* until it ends, then closes it."""
         number = connection.subject.number
         with self._lock:
             if self._closed:
@@ -201,14 +201,14 @@ class CallServer:
                 _refuse(connection, NO_TOKEN, "malformed", str(error))
             connection.close_gently()
         except OSError:
-            pass  # it has gone, or took too long
+            pass  # the caller disconnected or timed out
         finally:
             with self._lock:
                 self._connections.pop(connection, None)
             connection.close()
 
     def cancel(self, number: int, token: bytes) -> None:
-        """Ends the group that node *number* sent with *token*, or will send."""
+        """Cancels the group that node *number* has sent, or is about to send, with *token*."""
         with self._lock:
             group = self._held.get((number, token))
             if group is None:
@@ -250,7 +250,7 @@ class CallServer:
         group = IncomingGroup(connection.subject.number, token, call.group, payload_size, left_us)
         if not payload_size or sum(call.group.sizes) != payload_size:
             raise MalformedMessage(
-                f"a group of {payload_size} bytes whose pictures add up to {sum(call.group.sizes)}"
+                f"a group of {payload_size} bytes whose images add up to {sum(call.group.sizes)}"
             )
         reason = self._admit(group)
         if reason:
@@ -269,7 +269,7 @@ class CallServer:
     def _serve_group(self, connection: SecureConnection, group: IncomingGroup) -> bool:
         deadline = group.deadline_ns / 1e9
         try:
-            # Pages that nothing was written to yet cost no memory: an announcement is free.
+            # Untouched pages use no memory, so a header alone cannot make this node allocate.
             payload = np.empty(group.payload_bytes, np.uint8).data
             connection.read_into(payload, deadline)
             group.take(payload.toreadonly())
@@ -280,8 +280,8 @@ class CallServer:
         try:
             self._arrived(group)
         except Exception:
-            log.exception("a group from %s could not be taken", connection.subject.node_id)
-            group.fail("failed", "the peer could not take it")
+            log.exception("failed to process a group from %s", connection.subject.node_id)
+            group.fail("failed", "the peer failed to process the group")
         if not group.wait(connection):
             return False
         assert group.answer is not None
@@ -293,7 +293,7 @@ class CallServer:
         return True
 
     def _admit(self, group: IncomingGroup) -> str:
-        """Takes the group in; or returns the reason why not."""
+        """Admits the group, or returns the reason for refusing it."""
         if self._known is not None and not self._known(group.origin, group.token):
             return "token"
         key = group.origin, group.token
@@ -320,7 +320,7 @@ class CallServer:
         allowed = handler is not None and subject.role in handler.roles
         most = handler.most_bytes if handler is not None and allowed else MAX_REQUEST_BYTES
         if size > most:
-            raise MalformedMessage(f"a request of {size} bytes: at most {most}")
+            raise MalformedMessage(f"a request of {size} bytes exceeds the limit of {most}")
         try:
             body = msgspec.msgpack.decode(connection.read(size, deadline))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -330,7 +330,7 @@ class CallServer:
             header = AnswerHeader("protocol", f"{verb!r} is unknown to this version")
         elif not allowed:
             wanted = " or ".join(sorted(handler.roles))
-            header = AnswerHeader("role", f"{verb} is for the role {wanted}, not {subject.role}")
+            header = AnswerHeader("role", f"{verb} requires the role {wanted}, not {subject.role}")
         else:
             caller = Caller(subject.node_id, subject.number, subject.role, connection.address)
             try:

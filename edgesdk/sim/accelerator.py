@@ -1,4 +1,4 @@
-"""Simulates an accelerator: the C scheduler decides, a batch takes what the service law says."""
+"""A simulated accelerator: the C scheduler forms batches, and a cost model gives their duration."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class SimulatedAccelerator:
         self.residents.append(model)
 
     def evict(self, model: int) -> None:
-        """Takes no new work of *model*; what waits is still served."""
+        """Stops accepting work for *model*. Queued work is still served."""
         self.residents.remove(model)
 
     def has(self, model: int) -> bool:
@@ -111,7 +111,7 @@ class SimulatedAccelerator:
             self._continue()
 
     def claim(self, reservation: Reservation, job: int) -> bool:
-        """Takes what was reserved; returns False if that has expired."""
+        """Claims a reservation. Returns False if it has expired."""
         work = self._reserved.pop(reservation.id, 0)
         self._waiting_ns -= work
         try:
@@ -148,7 +148,7 @@ class SimulatedAccelerator:
         self._waiting_ns -= self._work.pop(job, 0)
 
     def _continue(self) -> None:
-        """Starts what is due; tells what was dropped."""
+        """Starts the batches that are due and reports dropped jobs."""
         now = self._engine.now
         if not self._batch and not self.dead:
             found = self._sched.next(0, now)

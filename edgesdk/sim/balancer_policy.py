@@ -1,4 +1,4 @@
-"""Runs the balancer that ships on every simulated node, fed with real packed messages."""
+"""Runs the production balancer on every simulated node, with real serialized messages."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class _Member:
 
 
 class BalancerPolicy(DispatchPolicy):
-    """Runs a balancer on every node; nodes are numbered from 1 in what they tell each other."""
+    """Runs a balancer on every node. Node numbers in messages start at 1."""
 
     def __init__(self, simulation: Simulation, settings: Settings | None = None) -> None:
         super().__init__(simulation)
@@ -111,7 +111,7 @@ class BalancerPolicy(DispatchPolicy):
         balancer.route(group, self.simulation.engine.now)
 
     def _model(self, group: int, arrival: GroupArrival) -> int:
-        """Returns the number of what is to run on *group*."""
+        """Returns the number of the model to run on *group*."""
         return MODELS[arrival.model].number
 
     def ended(self, node: int, job: int, ran: bool) -> None:
@@ -161,7 +161,7 @@ class BalancerPolicy(DispatchPolicy):
         return _Member(balancer, local)
 
     def _drive(self, node: int) -> None:
-        """Does what the balancer asks for, and calls it again when it wants to be."""
+        """Executes the balancer's actions and schedules its next timer."""
         member = self._members[node]
         now = self.simulation.engine.now
         while actions := member.balancer.take_actions():

@@ -1,6 +1,6 @@
-"""Policies to compare the balancer with: simple ones, and two published ones.
+"""Baseline policies for comparison with the balancer: simple ones and two published ones.
 
-None of them asks a peer before it sends a group there.
+All of them send a group to a peer without requesting a reservation first.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Dispatcher(DispatchPolicy):
 
     @abstractmethod
     def choose(self, group: int, arrival: GroupArrival) -> int | None:
-        """The node to run *group* on; None: nobody can."""
+        """Returns the node to run *group* on, or None if no node can."""
 
     def arrive(self, group: int, arrival: GroupArrival) -> None:
         target = self.choose(group, arrival)
@@ -61,7 +61,7 @@ class Dispatcher(DispatchPolicy):
         )
 
     def remote_ns(self, arrival: GroupArrival, node: int) -> int:
-        """What *arrival* takes on an idle *node*, the way there and back included."""
+        """Returns the time that *arrival* takes on an idle *node*, including both transfers."""
         link = self.simulation.network.out[arrival.node].ns_per_byte
         wire = round(arrival.items * self.frame_bytes * link) + 2 * self.latency_ns
         return wire + self.costs[node][arrival.model][arrival.items - 1]
@@ -69,7 +69,7 @@ class Dispatcher(DispatchPolicy):
     def _submit(self, group: int, arrival: GroupArrival, target: int) -> None:
         simulation = self.simulation
         if not simulation.alive[target]:
-            return  # lost, and nobody knows
+            return  # lost without notice
         deadline = simulation.ledger.deadline_ns(group)
         if target != arrival.node:
             deadline -= self.latency_ns
@@ -130,10 +130,9 @@ class _Digest:
 
 
 class Overflow(Dispatcher):
-    """What does not fit at home goes to a peer of the view, chosen by digests as old as they are.
+    """Offloads the groups that do not fit locally to a watched peer, chosen by stale digests.
 
-    Each node sends its watchers a digest every *period*; who was silent for three of them is
-    avoided.
+    Each node sends its watchers a digest every *period*. A peer that misses three is avoided.
     """
 
     period_s = 4.0
@@ -215,10 +214,12 @@ _STATE_BYTES = 32
 
 
 class Distream(Overflow):
-    """Distream (Zeng et al., SenSys 2020): every 500 ms each camera compares loads; where the
-    imbalance index, max / mean - 1, is above 0.1, the heaviest hands the lightest at most 15
-    items. Here among the 24 of a view, every node for itself; what it hands over is what arrives
-    next and would wait."""
+    """Distream (Zeng et al., SenSys 2020), run by each node on its view of 24 peers.
+
+    Every 500 ms each camera compares loads. If the imbalance index, max / mean - 1, exceeds 0.1,
+    the most loaded node passes up to 15 items to the least loaded: the next ones that would have to
+    wait.
+    """
 
     period_s = 0.5
     _most_items = 15
@@ -261,9 +262,11 @@ class Distream(Overflow):
 
 
 class VideoJam(Overflow):
-    """In the manner of VideoJam (2024): each node predicts its load from what arrived lately and
-    its trend, tells its neighbours every second, and shares what it will not manage among them in
-    proportion to what they predict to have left."""
+    """A policy in the style of VideoJam (2024).
+
+    Each node predicts its load from recent arrivals and their trend, and sends it to its neighbours
+    every second. It divides its excess among them in proportion to their predicted spare capacity.
+    """
 
     period_s = 1.0
 

@@ -1,4 +1,4 @@
-"""Runs events in virtual time, in the order of their instants."""
+"""A discrete-event loop in virtual time."""
 
 from __future__ import annotations
 

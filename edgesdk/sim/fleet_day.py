@@ -1,7 +1,7 @@
-"""Simulates a day of a fleet of rented machines: machines boot, streams move, money is spent.
+"""Simulates one day of a cloud fleet, including boot times, stream migrations and cost.
 
-The policy is the one that runs live (the planner's autoscaler). Beside it stand a static fleet, the
-rules of the CAM2 paper, and the least that one could pay who knew each hour beforehand.
+The policy is the planner's production autoscaler. It is compared with a static fleet, the rules of
+the CAM2 paper, and the minimum cost with each hour's demand known in advance.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class StreamKind:
 
 @dataclass(frozen=True)
 class DaySettings:
-    """What a day is made of; *zones* are hours by which cameras' local time is ahead."""
+    """The parameters of a simulated day. *zones* are the cameras' time zone offsets in hours."""
 
     zones: tuple[float, ...] = (0.0, 6.0, 12.0, 18.0)
     quiet: float = 0.35
@@ -129,19 +129,20 @@ _SOON_S = 1800.0
 
 
 class Policy(Protocol):
-    """What decides; :class:`edgesdk.planner.autoscaler.Autoscaler` does."""
+    """The interface of a policy, such as :class:`edgesdk.planner.autoscaler.Autoscaler`."""
 
     def step(self, now_s: float, fleet: RunningFleet) -> Decisions: ...
 
 
 @dataclass(frozen=True)
 class DayResult:
-    """What a day cost and how well its streams were served.
+    """The cost and service quality of a simulated day.
 
-    eta: by program, the mean share of the desired rate that its streams were analysed at.
-    overloaded: share of machine-minutes over 90 % of CPU or memory. migrations: moves of streams
-    that ran somewhere, losses of machines left out; flapping: those within 30 minutes of the
-    stream's last. restarts: streams that moved because their machine was lost.
+    eta: the mean fraction of the desired rate, by program.
+    overloaded: the fraction of machine-minutes above 90 % CPU or memory.
+    migrations: moves of running streams, excluding those after a machine loss.
+    flapping: migrations within 30 minutes of the stream's previous one.
+    restarts: streams that moved because their machine was lost.
     """
 
     usd_per_second_billing: float
@@ -330,9 +331,9 @@ def run_day(
 
 
 def clairvoyant_usd(day: Day, kinds: Sequence[RentableMachine]) -> float:
-    """What 24 fleets cost at least, each holding the busiest minute of its hour.
+    """Returns the minimum cost of 24 hourly fleets, each sized for its hour's busiest minute.
 
-    Streams are divisible and move at no cost: no fleet that is held for an hour can be cheaper.
+    Streams are divisible and move for free, so this is a lower bound for hourly billing.
     """
     total = 0.0
     for hour in range(24):
@@ -346,7 +347,7 @@ def clairvoyant_usd(day: Day, kinds: Sequence[RentableMachine]) -> float:
 
 
 def fluid_usd(kinds: Sequence[RentableMachine], need: tuple[float, float]) -> float:
-    """The least dollars an hour for machines whose room adds up to *need* (two resources).
+    """Returns the minimum dollars per hour for a total capacity of *need* (two resources).
 
     A linear program with two rows: one of its optima uses at most two kinds.
     """

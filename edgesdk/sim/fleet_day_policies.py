@@ -1,4 +1,4 @@
-"""Fleets and policies for the simulated day, and its report with all policies side by side."""
+"""Fleets and policies for the simulated day, and the report that compares the policies."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def ffod_fleet(
 ) -> InitialFleet:
     """The paper's ST4: first fit of ordered deviations, each program on its cheapest type.
 
-    cpu: what each stream is taken to need; a class takes that of its neediest stream.
+    *cpu* is each stream's assumed requirement. A class uses the maximum of its streams.
     """
     made: InitialFleet = []
     program = np.array([kind.program for kind in day.kinds])[day.kind]
@@ -70,8 +70,8 @@ def planned_fleet(
 ) -> InitialFleet:
     """The planner's plan for the classes' mean needs.
 
-    Streams of a class are dealt out over the machines by turns of their zones, so that what one
-    zone needs more at an hour another needs less. shares: of CPU and memory that are filled.
+    A class's streams are distributed over the machines round-robin by time zone, so that their
+    peaks offset each other. *shares* are the target utilisations of CPU and memory.
     """
     members = _members(day, active)
     problem = _problem(day, kinds, cpu, members, np.mean, shares)
@@ -192,9 +192,9 @@ class _FirstFit:
 
 
 class StaticFleet:
-    """A fleet for the peak: nothing moves, only newcomers and what was lost are placed.
+    """A fleet sized for the peak. Only new streams and those of lost machines are placed.
 
-    need: what each stream is taken to need, its peak, shape (streams, resources).
+    *need* is each stream's peak requirement, shape (streams, resources).
     """
 
     def __init__(self, kinds: tuple[RentableMachine, ...], need: Floats) -> None:
@@ -262,8 +262,8 @@ class PaperRules:
 
 
 _SCENARIO = "3"
-# The paper does not say so; a tracker and a background model have state, a detector on one frame
-# and motion between two do not.
+# An assumption that the paper does not state: trackers and background models are stateful, and
+# single-frame detectors and frame differencing are not.
 _STATELESS = {"HD", "ME"}
 _BUSIEST_HOUR = {"ME": 14.0, "MOD": 15.0, "FT": 16.0, "HD": 13.0}
 _SHARE = 0.9

@@ -1,4 +1,4 @@
-"""Computes what no policy can beat: all accelerators as one fluid machine, without a network."""
+"""An upper bound for any policy: all accelerators act as one fluid server, without a network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Defines the accelerators and models of the reference cluster, and what they can serve at most."""
+"""The accelerators and models of the reference cluster, and their maximum throughput."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ CLASSES = (
 def _models() -> tuple[ModelSpec, ...]:
     bases, loads = (20, 12, 15, 25, 40, 20), (10, 5, 6, 8, 14, 10)
     popularity = (0.30, 0.22, 0.17, 0.13, 0.10, 0.08)
-    # The second six are twins that nobody runs before a shift.
+    # The second six are copies that no camera uses before a demand shift.
     return tuple(
         ModelSpec(
             base * _MS,
@@ -70,13 +70,15 @@ VARIANTS = 4
 
 
 def variant_number(model: int, variant: int) -> int:
-    """Returns what nodes call a variant of a model in MODELS; who holds the model has all of them,
-    so that in digests they are one."""
+    """Returns the wire number of a variant of a model in MODELS.
+
+    A node that holds a model has all of its variants, so digests list them as one.
+    """
     return MODELS[model].number ^ variant << 32
 
 
 class ServiceTimes:
-    """Says what a batch takes, by class and model, with all times scaled alike."""
+    """Batch durations by class and model, all scaled by the same factor."""
 
     def __init__(self, scale: float) -> None:
         self.scale = scale
@@ -104,15 +106,14 @@ def _cost(kind: DeviceClass, model: ModelSpec, frames: int, scale: float) -> int
 
 
 class PooledCapacity:
-    """Says what all accelerators together could serve at most: every model everywhere, full
-    batches.
+    """The maximum throughput of all accelerators, with every model everywhere and full batches.
 
     The two slowest models ("heavy" ones) cost some classes more than others. With two kinds of
     work the best division gives heavy work to the classes that are relatively best at it, up to one
     class that does both (Ricardo's comparative advantage).
 
-    *rate* is the frames a second of the given *mix* of models, at scale 1. *prices* say what share
-    of the pool a second of each class is worth.
+    *rate* is the frames per second for the given *mix* of models at scale 1. *prices* give the
+    fraction of the pool that one second of each class is worth.
     """
 
     def __init__(self, counts: Sequence[int], mix: Sequence[float]) -> None:

@@ -1,4 +1,4 @@
-"""Simulates applications that would rather have less exact results than none."""
+"""Simulates applications that degrade gracefully under load."""
 
 from __future__ import annotations
 

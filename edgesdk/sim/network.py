@@ -1,8 +1,8 @@
-"""Links in virtual time: each serves transfers in order, at its rate, and nothing is lost.
+"""Simulated network links: lossless, first in first out, with a fixed rate.
 
-A transfer passes the links of its way in series and begins on the next while it is still on the
-one before (packets, not parcels): alone it takes its size over the slowest rate, plus the latency.
-Each link is busy for the size over its own rate.
+A transfer crosses the links of its path in a pipelined fashion, starting on the next link before it
+has left the previous one. Without contention it takes its size divided by the slowest rate, plus
+the latency. Each link is busy for the size divided by its own rate.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Simulates a dispatcher that sees every queue and every link at the instant it decides, and asks
-nobody.
+"""Simulates a central dispatcher with instant knowledge of every queue and link.
 
-Greedy, so no bound: where the network is the limit a policy may beat it. The figure called
-*oracle* is the best of :data:`RULES` on the same workload.
+The dispatcher is greedy, so it is not an upper bound: a policy can beat it when the network is the
+bottleneck. The *oracle* figure is the best result of :data:`RULES` on the same workload.
 """
 
 from __future__ import annotations
@@ -20,9 +19,12 @@ _TRIES = 12
 
 @dataclass(frozen=True, slots=True)
 class DispatchRule:
-    """Says in what order nodes are tried. *home* tries the camera's own node first, with
-    *headroom*, a share of the time left; else nodes are tried in the order of *by*: when they would
-    "end" or "start" the group, or, of those in time, how many models they hold ("flexibility")."""
+    """The order in which nodes are tried.
+
+    With *home*, the camera's own node is tried first, with *headroom* as a fraction of the
+    remaining time. Otherwise nodes are ordered *by* when they would "end" or "start" the group, or,
+    among those that meet the deadline, by the number of models that they hold ("flexibility").
+    """
 
     home: bool
     headroom: float

@@ -33,7 +33,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
-    """Says what one policy did. Shares are of frames that passed the gate after the warm-up."""
+    """The results of one policy. Fractions refer to frames that passed the gate after warm-up."""
 
     policy: str
     goodput: float
@@ -57,7 +57,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     dropped: dict[str, int]
     """Groups by reason, the warm-up included."""
     duplicates: int
-    """Results that came a second time, of groups."""
+    """The number of group results that arrived a second time."""
     groups: int
     executed: int
     """Groups that ran on some accelerator: more than ended ok are late, duplicates or lost."""
@@ -65,14 +65,14 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """Groups whose values came from another node, over those that ended ok."""
     latency_p50_ms: float
     latency_p99_ms: float
-    """Capture of the oldest frame to the values at the camera, of what ended ok or late."""
+    """From capture of the oldest frame to the result at the camera, for ok and late groups."""
     control_bytes_mean: float
-    """A second and node, sent after the warm-up, with TLS, TCP, IP and handshakes."""
+    """Bytes sent per second and node after warm-up, including TLS, TCP, IP and handshakes."""
     control_bytes_max: float
     """Of the node that sent most."""
     control_bytes_received_max: float
     data_bytes: float
-    """A second and node, sent."""
+    """Data bytes sent per second and node."""
     loads: int
     loads_per_node: float
     timeline: list[Moment]
@@ -81,8 +81,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SimDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk sim --json`` prints. Except for *seconds* and *decision_us* equal
-    arguments give equal bytes."""
+    """The output of ``edgesdk sim --json``, deterministic except *seconds* and *decision_us*."""
 
     schema: Literal[1] = 1
     command: Literal["sim"] = "sim"
@@ -198,14 +197,14 @@ def run_policy(
     policy: Callable[[Simulation], DispatchPolicy],
     progress: TellPart = lambda part: None,
 ) -> Figures:
-    """Runs what *policy* makes for a simulation on *workload*; returns its figures under *name*."""
+    """Simulates *workload* with the policy that *policy* creates, and reports it as *name*."""
     simulation = Simulation(workload, policy)
     simulation.run(progress)
     return figures(name, simulation)
 
 
 def run_balancer(workload: Workload, progress: TellPart = lambda part: None) -> Figures:
-    """Runs :class:`edgesdk.balance.Balancer` on every node, with the group sizes that it wants."""
+    """Runs :class:`edgesdk.balance.Balancer` on every node, with its preferred group sizes."""
     return run_policy(gathered(workload), "balancer", BalancerPolicy, progress)
 
 
@@ -256,7 +255,7 @@ def chosen_policies(names: str) -> list[str]:
     chosen = POLICIES if names == "all" else [name.strip() for name in names.split(",")]
     for name in chosen:
         if name not in (*POLICIES, "balancer"):
-            raise UsageError(f"there is no policy {name!r}; there are: {', '.join(POLICIES)}, all")
+            raise UsageError(f"unknown policy {name!r}; available: {', '.join(POLICIES)}, all")
     return list(dict.fromkeys(chosen))
 
 
@@ -290,9 +289,9 @@ def report(
 ) -> SimDocument:
     """Runs the policies *names*, and the omniscient dispatcher if *oracle*, on *workload*.
 
-    accuracy: what the applications can live with, to run the balancer a second time with ladders.
-    timing: also measure :func:`decision_us`. *case* is the workload's name in the document;
-    *progress* is called with the policy that runs and the part of it that is done.
+    *accuracy* is the minimum that the applications accept; if given, the balancer is run again with
+    ladders. *timing* also measures :func:`decision_us`. *case* names the workload in the document.
+    *progress* is called with the running policy and its completed fraction.
     """
     began = time.perf_counter()
     policies = [run_named(workload, n, partial(progress, n)) for n in names if n != "omniscient"]

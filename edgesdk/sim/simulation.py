@@ -1,4 +1,4 @@
-"""Simulates frame groups, nodes and links in virtual time, whatever policy places the groups."""
+"""Simulates frame groups, nodes and links in virtual time, independently of the routing policy."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class GroupLedger:
         self.ends = bytearray(len(workload.arrivals))
         self.latency_ns: list[int] = [0] * len(workload.arrivals)
         self.accuracy: list[float] = [1.0] * len(workload.arrivals)
-        """Of what a group was to run on, as a share of the best."""
+        """The accuracy of each group's configuration, relative to the best."""
         self.duplicates = 0
         self.reasons: Counter[str] = Counter()
         """Groups dropped, by reason."""
@@ -53,7 +53,7 @@ class GroupLedger:
             self.ends[group] = AWAY
 
     def close(self) -> int:
-        """Ends what is still open as lost; returns how many groups that were."""
+        """Marks all open groups as lost and returns their number."""
         lost = self.ends.count(OPEN)
         self.ends = bytearray(end or LOST for end in self.ends)
         return lost
@@ -77,7 +77,7 @@ class ControlTraffic:
 
     def __init__(self, nodes: int, since_ns: int) -> None:
         self.sent = [0] * nodes
-        """Bytes by node, of what was sent at *since_ns* or later."""
+        """Bytes sent per node since *since_ns*."""
         self.received = [0] * nodes
         self._since_ns = since_ns
         # (receiver, sender) -> when the receiver acknowledges alone, if it sends nothing before.
@@ -130,7 +130,7 @@ class ControlTraffic:
 
 
 class Simulation:
-    """Holds what a policy acts on. All instants are ns of virtual time; nodes are indices."""
+    """The state that a policy acts on. Times are virtual nanoseconds, and nodes are indices."""
 
     def __init__(self, workload: Workload, policy: Callable[[Simulation], DispatchPolicy]) -> None:
         parameters = workload.parameters
@@ -154,7 +154,7 @@ class Simulation:
         self.policy = policy(self)
 
     def run(self, progress: Callable[[float], None] = lambda part: None) -> None:
-        """Runs until every group has had time to end; tells *progress* the part that is done."""
+        """Runs until every group has had time to end, and reports its *progress*."""
         parameters = self.parameters
         for crash in self.workload.crashes:
             self.engine.at(crash.at_ns, self._crash, crash)
@@ -221,8 +221,7 @@ class Simulation:
 
 
 class DispatchPolicy(ABC):
-    """Decides where groups run. It ends every group by the simulation's ledger; what it forgets is
-    lost."""
+    """Decides where groups run. A group that it does not end in the ledger counts as lost."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation

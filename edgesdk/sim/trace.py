@@ -1,7 +1,8 @@
-"""Writes and reads a simulated workload as a file, so that real processes run the same one.
+"""Saves and loads a simulated workload, so that real processes can replay it.
 
-JSON lines. The first says who is in the cluster; each other one is a group or a crash, in the order
-of ``at_ns``. Instants are ns since the start; docs/simulator.md has the fields.
+The format is JSON lines. The first line describes the nodes. Each following line is a group or a
+crash, ordered by ``at_ns``. Times are nanoseconds since the start; docs/simulator.md lists the
+fields.
 """
 
 from __future__ import annotations
@@ -120,14 +121,14 @@ def read_trace(path: Path) -> Workload:
 
 def _without_events(header: _Header) -> Workload:
     if len(header.nodes) != header.parameters.nodes:
-        raise ValueError(f"{len(header.nodes)} nodes, but the parameters say otherwise")
+        raise ValueError(f"the number of nodes, {len(header.nodes)}, does not match the parameters")
     devices = [kind.name for kind in CLASSES]
     nodes = []
     for node in header.nodes:
         if node.device not in devices:
-            raise ValueError(f"device {node.device!r} is none of {', '.join(devices)}")
+            raise ValueError(f"device {node.device!r} is not one of {', '.join(devices)}")
         if len(node.shifted) != len(node.models):
-            raise ValueError("a node's models and shifted differ in length")
+            raise ValueError("the lists models and shifted of a node differ in length")
         kind = devices.index(node.device)
         nodes.append(SimulatedNode(kind, node.region, node.models, node.shifted, node.residents))
     counts = [sum(node.kind == kind for node in nodes) for kind in range(len(CLASSES))]

@@ -1,6 +1,6 @@
-"""Draws who is in a simulated cluster and which frame groups its cameras ask inference for.
+"""Generates the nodes of a simulated cluster and the frame groups that their cameras submit.
 
-All is drawn from the seed alone, before a policy is chosen: every policy meets the same.
+The workload depends only on the seed, so every policy is evaluated on the same input.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
 
     nodes: int = 64
     load: float = 0.9
-    """Offered work over what the pooled accelerators could do at most."""
+    """The offered load, relative to the maximum throughput of the pooled accelerators."""
     seed: int = 1
     duration_s: float = 40.0
     """Of arrivals; frames captured in the first *warm_up_s* do not count."""
@@ -56,7 +56,7 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     group: int = 4
     fps: float = 15.0
     applications: int = 3
-    """Of each camera, each with a model of its own."""
+    """Per camera, each with its own model."""
     frame_bytes: int = 60_000
     nic_mbps: float = 100.0
     latency_ms: float = 1.0
@@ -103,8 +103,8 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.nodes * self.duration_s > 2_000_000:
             raise UsageError(
-                f"{self.nodes} nodes for {self.duration_s:g} s are more than a machine's memory "
-                "holds; nodes times seconds must be at most 2,000,000"
+                f"{self.nodes} nodes for {self.duration_s:g} s would need too much memory; nodes "
+                "times seconds must be at most 2,000,000"
             )
 
 
@@ -129,7 +129,7 @@ CASES: dict[str, dict[str, float | bool]] = {
     "everywhere": {"everywhere": True},
     "queued": {"behind_data": True, "nic_mbps": 20.0},
 }
-"""What each named case changes of the reference."""
+"""The parameters in which each named case differs from the reference."""
 
 
 def case(name: str, **changes: object) -> SimulationParameters:
@@ -139,7 +139,7 @@ def case(name: str, **changes: object) -> SimulationParameters:
         UsageError: there is no such case, or a value is out of range.
     """
     if name not in CASES:
-        raise UsageError(f"there is no case {name!r}; there are: {', '.join(CASES)}")
+        raise UsageError(f"unknown case {name!r}; available: {', '.join(CASES)}")
     return SimulationParameters(**{**CASES[name], **changes})  # type: ignore[arg-type]
 
 
@@ -209,7 +209,7 @@ def draw(parameters: SimulationParameters) -> Workload:
 
 
 def mix_of(models: Sequence[tuple[int, ...]]) -> list[float]:
-    """Returns the share of each model in what cameras with these applications ask for."""
+    """Returns each model's share of the requests from cameras with these applications."""
     mix = [0.0] * len(MODELS)
     for chosen in models:
         for model in chosen:
@@ -392,10 +392,10 @@ def _crashes(parameters: SimulationParameters) -> list[Crash]:
 
 
 def gathered(workload: Workload) -> Workload:
-    """Returns the same frames in groups of the size of :func:`edgesdk.balance.group_size`, by what
-    a middling holder of the model needs; never larger than the parameters say.
+    """Regroups the frames by :func:`edgesdk.balance.group_size` for a typical holder of the model.
 
-    A part is complete with its last frame, the last part when the whole was.
+    Groups never exceed the size in the parameters. A part is ready with its last frame, and the
+    last part when the original group was.
     """
     parameters, costs = workload.parameters, workload.service.costs
     wire = 8000 / min(filter(None, (parameters.nic_mbps, parameters.radio_mbps)))

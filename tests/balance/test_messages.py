@@ -197,7 +197,7 @@ def test_a_newer_reason_to_refuse_is_a_refusal():
 
 
 def test_another_major_version_is_refused_with_both_versions_named():
-    with pytest.raises(MessageError, match="version 2; this node speaks 1"):
+    with pytest.raises(MessageError, match="version 2; this node supports 1"):
         unpack(bytes((1, 0x20)) + bytes(40))
 
 

@@ -62,7 +62,7 @@ def test_people_are_told_what_to_do_next(run, tmp_path):
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("add", "cam 1"), 2, "expected a name of letters"),
+        (("add", "cam 1"), 2, "expected a name of at most 63"),
         (("add", "x", "--days", "0"), 2, "--days 0: expected 1 to 3650"),
         (("remove", "nobody", "--offline"), 2, "'nobody' is not a member; members are: operator"),
         (("remove", "operator", "--node", "nowhere"), 2, "expected HOST:PORT"),

@@ -107,7 +107,7 @@ def test_an_unknown_codec_is_refused_on_both_sides(codec):
     [np.zeros((4, 4), np.float32), np.zeros((4, 4, 2), np.uint8), np.zeros((0, 4), np.uint8)],
 )
 def test_what_is_no_picture_is_not_sent(picture):
-    with pytest.raises(ValueError, match="picture"):
+    with pytest.raises(ValueError, match="an image must be"):
         encode_pictures([picture], "raw")
 
 

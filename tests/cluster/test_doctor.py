@@ -50,7 +50,7 @@ def test_the_certificate_of_another_cluster_is_named_and_not_a_timeout(
     node = start_node(Credentials.load(other.add("stranger").bundle))
     found = checks(look(cluster.bundle(1), node.address).peers[0])
     assert found["TLS"].cause == "another cluster"
-    assert "certificate of another cluster" in found["TLS"].detail
+    assert "belongs to another cluster" in found["TLS"].detail
     assert "edgesdk cluster add" in found["TLS"].next_step
 
 
@@ -74,7 +74,7 @@ def test_a_clock_that_is_off_is_told(cluster, start_node):
 def test_a_port_that_is_closed_is_told(cluster):
     found = checks(look(cluster.bundle(2), ("127.0.0.1", free_port())).peers[0])["TLS"]
     assert (found.state, found.cause) == ("broken", "not listening")
-    assert "start edgesdk agent there" in found.next_step
+    assert "start edgesdk agent on that node" in found.next_step
 
 
 def test_a_bundle_that_cannot_be_read_is_the_finding(tmp_path):
@@ -95,7 +95,7 @@ def test_the_advice_on_congestion_control_depends_on_what_is_used(cluster, tmp_p
 
 
 def test_two_nodes_meet_and_exchange_a_message_and_a_group() -> None:
-    assert "two nodes met, exchanged a message and a frame group" in check_two_nodes()
+    assert "two nodes connected and exchanged a message and a frame group" in check_two_nodes()
 
 
 def test_a_library_that_lets_no_nodes_meet_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,5 +111,5 @@ def test_a_library_that_lets_no_nodes_meet_is_noticed(monkeypatch: pytest.Monkey
         return made
 
     monkeypatch.setattr(tls, "_prepared", broken)
-    with pytest.raises(ClusterError, match="meeting fails: no answer within 1 s"):
+    with pytest.raises(ClusterError, match="meeting failed: no response within 1 s"):
         check_two_nodes(1)

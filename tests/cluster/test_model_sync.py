@@ -208,7 +208,7 @@ def test_files_that_may_hold_code_are_not_given(node: Any, tmp_path: Path) -> No
 def test_a_model_of_the_same_name_is_not_replaced(node: Any, holder: Node, tmp_path: Path) -> None:
     here = node("here")
     mine = here.registry.add(a_model(tmp_path / "mine", seed=5, label="dog"))
-    with pytest.raises(ModelError, match="another model here is called 'boxes'"):
+    with pytest.raises(ModelError, match="a different local model is already named 'boxes'"):
         here.sync.fetch(digest_of(holder), [holder])
     assert here.registry.resolve("boxes").digest == mine.digest
 
@@ -256,7 +256,7 @@ def test_a_transfer_can_be_cancelled(node: Any, holder: Node) -> None:
 def test_nobody_to_ask_and_nobody_who_has_it_are_told(node: Any, holder: Node) -> None:
     here, other, gone = node("here"), node("other"), node("gone")
     gone.address = ("127.0.0.1", 1)
-    with pytest.raises(ModelNotFound, match="no peer is known that has it"):
+    with pytest.raises(ModelNotFound, match="no known peer has it"):
         here.sync.fetch("0" * 16, [])
     with pytest.raises(ModelNotFound, match=r"gone: nothing listens.*other: .*does not have"):
         here.sync.fetch(digest_of(holder), [gone, other])

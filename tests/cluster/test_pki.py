@@ -74,7 +74,7 @@ def test_numbers_are_never_given_twice(cluster):
     numbers = [cluster.authority.add("a").subject.number]
     cluster.authority.remove("a")
     (cluster.folder / "b.bundle").write_text("in the way")
-    with pytest.raises(BundleError, match="exists already"):
+    with pytest.raises(BundleError, match="already exists"):
         cluster.authority.add("b")
     with pytest.raises(BundleError):
         cluster.authority.add("a")  # its old bundle is there still
@@ -101,7 +101,7 @@ def test_keys_are_never_overwritten(cluster):
         Authority.create(cluster.folder)
     with pytest.raises(BundleError, match="never overwritten"):
         cluster.authority.add("x", out=cluster.folder / "ca.key")
-    with pytest.raises(UsageError, match="is a member already"):
+    with pytest.raises(UsageError, match="is already a member"):
         cluster.authority.add("operator")
     for path, data in before.items():
         if path.name != "cluster.json":
@@ -181,13 +181,13 @@ def test_what_is_wrong_with_a_bundle_is_named(cluster, tmp_path):
     assert "not a regular file" in refusal(tmp_path)
     assert "not a node bundle" in refusal(rewritten(path, lambda text: "hello"))
     assert "not a node bundle" in refusal(cluster.authority.folder / "ca.key")
-    assert "over" in refusal(rewritten(path, lambda text: text + "x" * (1 << 20)))
+    assert "larger than" in refusal(rewritten(path, lambda text: text + "x" * (1 << 20)))
     mine = path.read_text()
     ca, key = block(mine, "CERTIFICATE", 1), block(mine, "PRIVATE KEY")
     foreign_ca = rewritten(path, lambda t: t.replace(ca, block(other, "CERTIFICATE", 1)))
     assert "another cluster" in refusal(foreign_ca)
     foreign_key = rewritten(path, lambda t: t.replace(key, block(other, "PRIVATE KEY")))
-    assert "the key is not the certificate's" in refusal(foreign_key)
+    assert "the key does not match the certificate" in refusal(foreign_key)
     foreign_list = rewritten(
         path, lambda t: t.replace(block(mine, "X509 CRL"), block(other, "X509 CRL"))
     )
@@ -197,7 +197,9 @@ def test_what_is_wrong_with_a_bundle_is_named(cluster, tmp_path):
 def test_a_bundle_that_others_may_read_is_refused_with_the_remedy(cluster):
     path = cluster.bundle(1)
     path.chmod(0o640)
-    assert f"mode 0640: others may read the key in it; run: chmod 600 {path}" in refusal(path)
+    assert f"mode 0640: other users can read its private key; run: chmod 600 {path}" in refusal(
+        path
+    )
 
 
 def test_an_expired_or_early_bundle_names_the_dates_and_the_clock(cluster):
@@ -206,7 +208,7 @@ def test_an_expired_or_early_bundle_names_the_dates_and_the_clock(cluster):
     assert "expired at" in late
     assert "edgesdk cluster rotate" in late
     early = refusal(path, now=datetime(1970, 1, 1, 0, 3, tzinfo=timezone.utc))
-    assert "this machine's clock says 1970-01-01 00:03 UTC" in early
+    assert "this machine's clock is at 1970-01-01 00:03 UTC" in early
     assert "timedatectl" in early
     Credentials.load(path, now=NOW - timedelta(hours=23))
 
@@ -325,7 +327,7 @@ def test_tls_checks_which_node_answers(cluster, name, older):
 
 @pytest.mark.parametrize("name", ["", "a..b", "a.", ".a", "-a", "ä", "a b", "a" * 64])
 def test_a_name_that_tls_cannot_compare_is_refused(cluster, name):
-    with pytest.raises(UsageError, match="expected a name of letters"):
+    with pytest.raises(UsageError, match="expected a name of at most 63"):
         cluster.authority.add(name)
 
 

@@ -67,7 +67,7 @@ def test_two_nodes_meet_and_pass_messages_both_ways(cluster, start_node):
     assert two.transport.send(cluster.credentials(1).number, b"\x02" + bytes(MAX_MESSAGE - 1))
     two.wait(lambda: two.said == [("node-1", b"\x01there")])
     one.wait(lambda: one.said == [("node-2", b"\x02" + bytes(MAX_MESSAGE - 1))])
-    with pytest.raises(ValueError, match="over 4096"):
+    with pytest.raises(ValueError, match="exceeds the limit of 4096"):
         one.transport.send(peer.number, bytes(MAX_MESSAGE + 1))
 
 

@@ -69,7 +69,7 @@ def test_a_handlers_error_is_told_and_a_bug_ends_nothing(cluster, start_node):
 
 def test_another_node_than_was_expected_is_named(cluster, start_node):
     node = start_node(cluster.credentials(1))
-    with pytest.raises(PeerError, match="node-1 answers, not node-7") as raised:
+    with pytest.raises(PeerError, match="connected to node-1, but expected node-7") as raised:
         request(cluster.operator(), node.address, "who", expected="node-7")
     assert raised.value.cause == "identity"
 

@@ -52,7 +52,7 @@ def test_a_port_that_is_taken_keeps_nobody_out(tmp_path: Path) -> None:
 def test_a_token_works_once(server: JoinServer, tmp_path: Path) -> None:
     token, other = server.invite(), server.invite()
     join_cluster(token, "attic", tmp_path / "one")
-    with pytest.raises(JoinError, match="used already"):
+    with pytest.raises(JoinError, match="already used"):
         join_cluster(token, "attic", tmp_path / "two")
     assert not (tmp_path / "two").exists()
     join_cluster(other, "attic", tmp_path / "two")
@@ -110,7 +110,7 @@ def test_wrong_tokens_are_tried_ten_times_a_minute_at_most(
 ) -> None:
     token = server.invite()
     for _ in range(10):
-        with pytest.raises(JoinError, match="used already"):
+        with pytest.raises(JoinError, match="already used"):
             join_cluster(token._replace(secret=bytes(10)), "attic", tmp_path / "box")
     with pytest.raises(JoinError, match="wait a minute"):
         join_cluster(token, "attic", tmp_path / "box")
@@ -124,5 +124,5 @@ def test_where_nobody_invites_the_message_says_what_to_do(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("text", ["", "EDGE-", "EDGE-7K3F", "hello", "EDGE-" + "A" * 43])
 def test_half_a_token_is_no_token(text: str) -> None:
-    with pytest.raises(UsageError, match="copy all"):
+    with pytest.raises(UsageError, match="copy the whole token"):
         JoinToken.parse(text)
