@@ -1,7 +1,8 @@
-"""Plans which machine runs which stream, at the least cost, with a proven lower bound.
+"""Capacity planning: assigns streams to machines at minimum cost, with a proven lower bound.
 
-Pure: time comes in through a ``clock`` callable, and nothing is opened or sent. The edges that
-read a file or print are :mod:`edgesdk.planner.plan_file` and :mod:`edgesdk.cli.plan`.
+The planner is pure: time comes from a ``clock`` callable, and it does no I/O.
+:mod:`edgesdk.planner.plan_file` parses the input file, and :mod:`edgesdk.cli.plan` reads it and
+prints the result.
 """
 
 from edgesdk.planner.problem import (

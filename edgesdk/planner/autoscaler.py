@@ -1,10 +1,13 @@
-"""Watches a running fleet, and decides what to migrate, start and stop. Pure policy.
+"""Autoscaling policy: decides which streams to migrate and which machines to start or stop. Pure.
 
-What it must do is that of Kaseb et al. (IEEE TCC 2017): a machine over the threshold in any
-resource loses streams at once; one that is little used is emptied and released if the fleet is
-cheaper without it. What is added: needs are forecast by group, so that machines boot before they
-are missing; moves come out of an allowance, so that saving never costs more rest than it is worth;
-a stream that moved stays; a machine that is paid by the hour stays until its hour is over.
+The basic rules follow Kaseb et al. (IEEE TCC 2017). Streams are moved off a machine as soon as any
+resource exceeds the threshold. An underused machine is drained and released if that lowers the cost
+of the fleet. This policy adds four rules:
+
+* Demand is forecast per group, so that machines boot before they are needed.
+* Migrations draw on an allowance, which bounds the disruption caused by small savings.
+* A stream that was just migrated is not moved again.
+* A machine billed by the hour is kept until the end of its paid hour.
 """
 
 from __future__ import annotations
@@ -25,17 +28,21 @@ _SLOW_S = 900.0
 _STEADY = 0.002
 _ENOUGH = 0.98
 _LEAST_ETA = 0.2
-_TRIES = 12  # machines that it tries to empty at a time
+_TRIES = 12  # machines that one step tries to drain
 
 
 @dataclass(frozen=True)
 class AutoscalerSettings:
-    """Sets when to act: in shares of a machine's capacity, seconds, and moves a stream a day.
+    """Autoscaling thresholds, as fractions of capacity, seconds, and moves per stream per day.
 
-    overload: what counts as overloaded; react: at that forecast, streams leave; fill: as full are
-    machines made; fill_late: as full when one is emptied; brim: as full in what never changes.
-    boot_s: what a machine takes to come. stay_s: how long a stream that moved stays, but for
-    overload and loss. paid_s: by how much time machines are paid.
+    overload: the utilisation that counts as overloaded.
+    react: the forecast utilisation at which streams are moved off a machine.
+    fill: the target utilisation when placing streams.
+    fill_late: the target utilisation when draining another machine.
+    brim: the target utilisation for resources whose use is constant.
+    boot_s: the time that a machine takes to boot.
+    stay_s: the minimum time between moves of a stream, except after overload or machine loss.
+    paid_s: the billing increment.
     """
 
     overload: float = 0.9
@@ -54,7 +61,7 @@ class AutoscalerSettings:
 
 @dataclass(frozen=True, slots=True)
 class Boot:
-    """Describes a machine to be started: its slot and the index of its kind."""
+    """A machine to start: its slot and the index of its type."""
 
     machine: int
     kind: int
@@ -62,10 +69,10 @@ class Boot:
 
 @dataclass
 class Decisions:
-    """Lists what to do. boots come first: moves may go to them, and happen once they are ready.
+    """The actions of one step. Apply boots first: a move to a new machine waits until it is ready.
 
-    *degraded*: streams of a lost machine that were put where they make others slower until a new
-    machine is there; the other lost ones found room.
+    *degraded* lists the streams of a lost machine that overload their temporary machine until a
+    replacement is ready. The other lost streams were placed in free capacity.
     """
 
     boots: list[Boot] = field(default_factory=list)
@@ -75,15 +82,17 @@ class Decisions:
 
 
 class Autoscaler:
-    """Decides for one fleet. *kinds* are what may be rented. Call :meth:`step` once a minute or
-    so."""
+    """The autoscaler of one fleet. *kinds* are the machine types that it may launch.
+
+    Call :meth:`step` about once per minute.
+    """
 
     def __init__(self, kinds: tuple[RentableMachine, ...], settings: AutoscalerSettings) -> None:
         self.kinds = kinds
         self.settings = settings
         self._capacity: Floats = np.array([kind.capacity for kind in kinds])
         price = np.array([kind.price for kind in kinds])
-        # The worth of a unit: what it costs where it is cheapest.
+        # Value a unit of each resource at its lowest price on any type.
         self._weight: Floats = (price[:, None] / self._capacity).min(axis=0)
         self._allowance = 0.0
         self._fill = self._fill_late = self._react = np.zeros(len(kinds[0].capacity))
@@ -91,14 +100,14 @@ class Autoscaler:
         self._considered_s = -np.inf
 
     def step(self, now_s: float, fleet: RunningFleet) -> Decisions:
-        """Decides what to do now. The fleet is only read; the caller carries the decisions out."""
+        """Returns the next actions for the caller to apply. Does not modify the fleet."""
         settings = self.settings
         if self._then_s is not None:
             a_second = settings.moves_a_day * int(fleet.active.sum()) / 86400
             self._allowance += a_second * (now_s - self._then_s)
         self._then_s = now_s
         need = np.maximum(fleet.need, fleet.forecast(settings.horizon_s))
-        # What is too full already is judged by what was measured, not by what was smoothed.
+        # Detect current overload from the raw measurements, not the smoothed ones.
         over = fleet.sums(fleet.measured, fleet.machine) > settings.overload * fleet.capacity
         hot = np.any(over, axis=1, keepdims=True)[fleet.machine, 0] & (fleet.machine != NOWHERE)
         need[hot] = np.maximum(need[hot], fleet.measured[hot])
@@ -122,7 +131,7 @@ class Autoscaler:
         return found
 
     def _relieve(self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity) -> Ints:
-        """Takes streams off machines that are, or soon will be, too full; returns them."""
+        """Removes and returns streams from machines that are or will soon be overloaded."""
         evicted: list[int] = []
         full = rooms.used > self._react * rooms.capacity
         for machine in np.flatnonzero(fleet.there & full.any(axis=1)):
@@ -139,7 +148,7 @@ class Autoscaler:
     def _house(
         self, streams: Ints, fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
     ) -> None:
-        """Finds a machine for each of *streams*, and boots what is missing."""
+        """Places each of *streams*, booting machines as needed."""
         size = (rooms.need[streams] / self._capacity.max(axis=0)).max(axis=1)
         waiting = []
         for stream in streams[np.argsort(-size, kind="stable")].tolist():
@@ -163,7 +172,7 @@ class Autoscaler:
             if len(left) == len(waiting):
                 break
             waiting = left
-        for stream in waiting:  # no machine can be added: where they do the least harm
+        for stream in waiting:  # no machine can be added, so use the least loaded one
             target = int(fleet.machine[stream])
             if target == NOWHERE or not fleet.there[target]:
                 target = rooms.least_loaded(stream)
@@ -174,8 +183,7 @@ class Autoscaler:
     def _boot(
         self, waiting: list[int], fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
     ) -> int:
-        """Chooses a new machine of the kind that serves such needs at the least cost; NOWHERE if
-        none."""
+        """Boots a machine of the cheapest type for these needs. Returns NOWHERE if it cannot."""
         free = np.flatnonzero(~rooms.takes & ~fleet.there)
         there = np.bincount(fleet.kind[rooms.takes], minlength=len(self.kinds))
         needs = rooms.need[waiting].sum(axis=0)
@@ -197,7 +205,7 @@ class Autoscaler:
     def _save(
         self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
     ) -> None:
-        """Releases machines without streams, and one whose streams fit elsewhere for a while."""
+        """Releases empty machines, and one machine whose streams will fit elsewhere for a while."""
         for machine in np.flatnonzero(fleet.there).tolist():
             if not len(rooms.streams_on(machine)) and self._may_go(now_s, fleet, machine):
                 rooms.takes[machine] = False
@@ -237,20 +245,21 @@ class Autoscaler:
         return True
 
     def _may_go(self, now_s: float, fleet: RunningFleet, machine: int) -> bool:
-        """Returns whether the machine's paid hour is nearly over, so that it can be stopped."""
+        """Returns whether the machine's paid period is nearly over, so that it can be stopped."""
         paid = self.settings.paid_s
         left = paid - (now_s - float(fleet.began_s[machine])) % paid
         return paid <= 60 or left <= 2 * self.settings.consider_every_s
 
 
 class RunningFleet:
-    """Holds machines and streams as arrays. Not thread-safe; owned by whoever runs the policy,
-    which only reads it.
+    """The machines and streams of a fleet, as arrays. Not thread-safe; the policy only reads it.
 
-    Streams: machine (where; NOWHERE if lost or not yet placed), group (equal ones grow alike: a
-    program, a resolution, a place), need (streams, resources: what it uses now, smoothed over 3
-    minutes), stateless, fps, pixels, started_s, moved_s (-inf if never). Machines: kind (index of
-    the type), capacity (machines, resources), price (dollars an hour), began_s, ready_s.
+    Per stream: machine (NOWHERE if lost or unplaced), group (streams expected to grow alike, such
+    as those of one program, resolution or location), need (streams, resources: current use,
+    smoothed over 3 minutes), stateless, fps, pixels, started_s, moved_s (-inf if never moved).
+
+    Per machine: kind (index of the type), capacity (machines, resources), price (dollars per hour),
+    began_s, ready_s.
     """
 
     def __init__(self, *, resources: int, streams: int, machines: int, groups: int) -> None:
@@ -288,13 +297,13 @@ class RunningFleet:
         placed = self.active & (machine != NOWHERE)
         where = machine[placed]
         count = len(self.there)
-        # Of no streams at all bincount makes integers.
+        # bincount returns integers for empty input.
         return np.column_stack(
             [np.bincount(where, column[placed], minlength=count) for column in amounts.T]
         ).astype(np.float64)
 
     def observe(self, now_s: float, measured: Floats) -> None:
-        """Takes what every stream used (streams, resources) since the last time."""
+        """Records each stream's resource use (streams, resources) since the last call."""
         active = self.active
         span = 60.0 if self._seen_s is None else max(now_s - self._seen_s, 1e-9)
         fresh = active & (self.need.sum(axis=1) == 0)
@@ -313,16 +322,14 @@ class RunningFleet:
         self._seen_s = now_s
 
     def steady(self) -> Bools:
-        """Returns which resources no stream's need of which changes: they can be filled to the
-        brim."""
+        """Returns the resources whose use is constant for all streams, and need no headroom."""
         shares: Bools = np.asarray((self._spread < _STEADY).all(axis=0))
         return shares
 
     def growth(self) -> Floats:
-        """Returns by what share of itself a stream's need grows a second, shape (streams,
-        resources).
+        """Returns the relative growth per second of each need, shape (streams, resources).
 
-        From the group, not the stream: one stream's noise and bursts are no trend.
+        It is computed per group, because one stream's noise and bursts are not a trend.
         """
         slope = (self._fast - self._slow) / (_SLOW_S - _FAST_S)
         relative = np.divide(slope, self._fast, out=np.zeros_like(slope), where=self._fast > 0)
@@ -346,7 +353,7 @@ class RunningFleet:
 
 @dataclass(frozen=True, slots=True)
 class RentableMachine:
-    """Describes a type of machine that may be rented: dollars an hour, at most *limit* at once."""
+    """A machine type that can be launched: its price per hour, and at most *limit* instances."""
 
     name: str
     capacity: tuple[float, ...]
@@ -380,10 +387,10 @@ def in_order_of_preference(fleet: RunningFleet, streams: Ints, need: Floats) -> 
 
 
 class FreeCapacity:
-    """Tracks the room left on each machine while a decision is made, without changing the fleet.
+    """The free capacity of each machine during a decision. The fleet itself is not modified.
 
-    *need* (streams, resources) is what each stream is taken to need, *weight* the worth of one unit
-    of each resource. ``machine`` is the draft's placement; the fleet itself is only read.
+    *need* (streams, resources) is each stream's assumed requirement, and *weight* the value of one
+    unit of each resource. ``machine`` is the tentative placement.
     """
 
     def __init__(
@@ -408,16 +415,15 @@ class FreeCapacity:
         self.machine[stream] = machine
 
     def undo(self, mark: int) -> None:
-        """Takes back what was put since ``len(moved)`` was *mark*."""
+        """Reverts the placements made since ``len(moved)`` was *mark*."""
         for stream, before in reversed(self.moved[mark:]):
             self.put(stream, before)
         del self.moved[mark:]
 
     def best(self, stream: int, share: Floats, *, but: int = NOWHERE) -> int:
-        """Returns the machine that it fits with the least worth of room left, filled to *share* at
-        most.
+        """Returns the best-fit machine: the one left with the least weighted free capacity.
 
-        share: one a resource.
+        *share* is the maximum utilisation of each resource.
         """
         left = share * self.capacity - self.used - self.need[stream]
         fits = self.takes & (left >= 0).all(axis=1)
@@ -429,8 +435,7 @@ class FreeCapacity:
         return int(candidates[np.argmin(left[candidates] @ self.weight)])
 
     def least_loaded(self, stream: int) -> int:
-        """Returns where it does the least harm when it fits nowhere: for streams whose machine was
-        lost."""
+        """Returns the least loaded machine, for a lost machine's stream that fits nowhere."""
         share = (self.used + self.need[stream]) / np.maximum(self.capacity, 1e-12)
         worst = np.where(self.takes, share.max(axis=1), np.inf)
         found = int(np.argmin(worst))
@@ -442,8 +447,7 @@ class FreeCapacity:
 
 @dataclass(frozen=True, slots=True)
 class FramesSeen:
-    """Counts frames of one stream over *seconds*: those that came from the camera, those that were
-    analysed or held by a gate, those that should have been analysed and were not."""
+    """One stream's frames over *seconds*: received, analysed or held by a gate, and missed."""
 
     seconds: float
     captured: int
@@ -454,19 +458,21 @@ class FramesSeen:
 
 @dataclass(frozen=True, slots=True)
 class AnalysisRate:
-    """Describes the reached rate, *eta* in [0, 1]. *cause* of what is missing: ``machine`` if
-    frames came and were not analysed in time; ``outside`` if they did not come: camera, network,
-    other users of it."""
+    """The achieved fraction of the desired rate, *eta* in [0, 1], and the *cause* of a shortfall.
+
+    The cause is ``machine`` if frames arrived but were not analysed in time, and ``outside`` if
+    they did not arrive (the camera, the network or its other users).
+    """
 
     eta: float
     cause: Literal["none", "machine", "outside"]
 
 
 def analysis_rate(seen: FramesSeen, fps: float) -> AnalysisRate:
-    """Returns which share of *fps*, the desired rate, was reached.
+    """Returns the achieved fraction of *fps*, the desired rate.
 
-    The definition of eta is that of Kaseb et al. (IEEE TCC 2017). A camera that gives fewer frames
-    than desired makes eta small, and no machine mends that.
+    eta is defined as in Kaseb et al. (IEEE TCC 2017). A camera that delivers too few frames also
+    lowers eta, which more capacity cannot fix.
     """
     wanted = max(fps * seen.seconds, 1e-9)
     eta = min(1.0, seen.analysed / wanted)
@@ -475,12 +481,11 @@ def analysis_rate(seen: FramesSeen, fps: float) -> AnalysisRate:
     came = min(1.0, seen.captured / wanted)
     lost_here = seen.missed / max(seen.analysed + seen.missed, 1)
     if not seen.streaming or came < _ENOUGH:
-        # Both may be at fault; a machine that also loses frames must not hide behind the camera.
+        # If both are at fault, a slow camera must not mask a machine that loses frames.
         return AnalysisRate(eta, "machine" if lost_here > 1 - _ENOUGH else "outside")
     return AnalysisRate(eta, "machine" if seen.missed else "outside")
 
 
 def hidden_need(need: float, rate: AnalysisRate) -> float:
-    """Estimates what a stream would use at its full rate: one that a machine slows down uses less
-    than it needs."""
+    """Estimates a stream's use at its full rate. A throttled stream uses less than it needs."""
     return need / max(rate.eta, _LEAST_ETA) if rate.cause == "machine" else need

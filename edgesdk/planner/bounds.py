@@ -1,10 +1,10 @@
-"""Computes lower bounds on what any plan costs.
+"""Computes lower bounds on the cost of any plan.
 
-Given values of the kinds, and for each type of machine the most that one machine can hold of them,
-every plan's machines together hold at least the demand's value: a *cut* on how many machines of
-each type there are. The best real combination under one cut is Farley's bound (Farley 1990, with
-limits as Vanderbeck and Wolsey have them); the best whole combination under all cuts is a small
-integer program, and its bound is often the optimum itself.
+Assign a value to each item kind, and find the maximum value that one machine of each type can hold.
+The machines of any plan must together hold at least the value of the demand, which gives a *cut* on
+the number of machines of each type. The best fractional solution under one cut is Farley's bound
+(Farley 1990, with machine limits as in Vanderbeck and Wolsey). The best integer solution under all
+cuts is a small integer program, whose bound is often the optimum.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 _FOUND = 2  # highspy's kSolutionStatusFeasible
 
-_SAFE = 1e-9  # what rounding in double precision may have lost, as a share
-_MOST_MASKS = 32  # sets of types to which streams are confined: of more, no cuts are made
-_MOST_VARIABLES = 20_000  # of the split's linear program: beyond, it takes too long
+_SAFE = 1e-9  # relative margin for double-precision rounding errors
+_MOST_MASKS = 32  # sets of allowed types; above this, no cuts are made for them
+_MOST_VARIABLES = 20_000  # above this, the split's linear program is too slow
 
 
 @dataclass(frozen=True, eq=False)
 class Cut:
-    """States a constraint of every plan: ``sum(holds[t] * machines[t]) >= value``."""
+    """A constraint that every plan satisfies: ``sum(holds[t] * machines[t]) >= value``."""
 
     holds: Floats
     value: float
 
 
 def cut_bound(items: Items, cut: Cut) -> float:
-    """Returns the least cost of real numbers of machines that satisfy *cut*, in micro-dollars.
+    """Returns the minimum cost in micro-dollars of fractional machines that satisfy *cut*.
 
-    The cheapest value goes first, each type up to its limit. Infinite where all types up to their
-    limits do not hold the value: then no plan exists.
+    Types are used in order of price per value, each up to its limit. The result is infinite if all
+    types together cannot hold the value, in which case no plan exists.
     """
     left = cut.value * (1 - _SAFE)
     cost = 0.0
@@ -56,8 +56,7 @@ def cut_bound(items: Items, cut: Cut) -> float:
 
 
 def round_up(bound: float, step: int) -> int:
-    """Returns the least multiple of *step* that is not below *bound*, allowing for rounding
-    errors."""
+    """Rounds *bound* up to a multiple of *step*, allowing for floating-point error."""
     return max(0, math.ceil((bound - max(1e-6, abs(bound) * _SAFE)) / step)) * step
 
 
@@ -68,18 +67,17 @@ def _limit(items: Items, kind: int) -> float:
 
 @dataclass(frozen=True, eq=False)
 class MachineMix:
-    """Holds the number of machines of each type, int64 (types,), and a lower bound on every plan's
-    cost."""
+    """The number of machines of each type, int64 (types,), and a lower bound on any plan's cost."""
 
     machines: Ints
     bound: int
 
 
 def resource_cuts(items: Items) -> list[Cut]:
-    """Returns cuts of each resource by itself: machines together have what streams together need.
+    """Returns per-resource cuts: the total capacity must cover the total requirement.
 
-    One cut is of all streams; others are of those that are confined to some types.
-    Where needs differ between devices, the smallest counts; shared loads do not.
+    One cut covers all streams, and the others cover streams that are restricted to certain types.
+    If requirements differ by device, the smallest is used. Shared loads are ignored.
     """
     least = np.min(np.stack(list({id(need): need for need in items.need}.values())), axis=0)
     open_to = (items.most > 0).T
@@ -101,9 +99,9 @@ def resource_cuts(items: Items) -> list[Cut]:
 def best_mix(
     items: Items, cuts: Sequence[Cut], *, seconds: float, over: float = 0.0
 ) -> MachineMix | None:
-    """Finds the cheapest whole numbers of machines under all *cuts*; None if there are none.
+    """Finds the cheapest integer machine counts that satisfy all *cuts*, or returns None.
 
-    *over* is a cost known to be a lower bound, which need not be proven again.
+    *over* is a known lower bound on the cost, which need not be proven again.
     """
     step = items.problem.price_step()
     prices = items.price / step
@@ -124,13 +122,12 @@ def best_mix(
 
 
 def split_cut(items: Items, *, seconds: float) -> Cut | None:
-    """Returns a cut from the cheapest split of the streams between types, both divisible.
+    """Returns a cut from the cheapest fractional split of the streams between machine types.
 
-    Unlike the resources one by one, it knows that what is scarce on one type is not mended by what
-    is plentiful on another. A linear program splits groups of streams whose needs have like
-    proportions; its duals are prices of each resource on each type, and with them every stream, not
-    only its group, has a value that holds: the cut is valid however the groups were drawn. None
-    where there is none in *seconds*.
+    Unlike the per-resource cuts, it captures that a surplus on one type cannot offset a shortage on
+    another. A linear program splits groups of streams with similar resource proportions. Its duals
+    price each resource on each type, which gives every individual stream a valid value, so the cut
+    holds for any grouping. Returns None if no cut is found within *seconds*.
     """
     if not items.kinds or not items.types:
         return None
@@ -138,7 +135,7 @@ def split_cut(items: Items, *, seconds: float) -> Cut | None:
     if (int(group.max()) + 1) * items.types > _MOST_VARIABLES:
         return None
     room = items.room
-    if items.uses.size:  # a machine that holds any stream has the loads of that one, too
+    if items.uses.size:  # a machine with any stream also carries that stream's loads
         room = np.maximum(0, room - (items.uses @ items.loads).min(axis=0))
     prices = _split_prices(items, room, group, seconds)
     if prices is None:
@@ -152,7 +149,7 @@ def split_cut(items: Items, *, seconds: float) -> Cut | None:
 
 
 def _groups(items: Items) -> Ints:
-    """Returns each kind's group: alike in their needs, with the same types open to them."""
+    """Returns each kind's group. A group has similar requirements and the same allowed types."""
     total = np.maximum(1, items.demand @ items.need[0])
     share = np.maximum(items.need[0] / total, 1e-12)
     way = np.rint(4 * np.log2(share / share.sum(axis=1)[:, None])).astype(np.int64)
@@ -162,11 +159,11 @@ def _groups(items: Items) -> Ints:
 
 
 def _split_prices(items: Items, room: Ints, group: Ints, seconds: float) -> Floats | None:
-    """Returns micro-dollars a unit of each resource on each type, shape (types, resources)."""
+    """Returns micro-dollars per unit of each resource on each type, shape (types, resources)."""
     resources, groups = room.shape[1], int(group.max()) + 1
     scale = np.maximum(1.0, items.demand @ items.need[0])
     unit = max(1.0, float(items.price.max()))
-    # Rows: each group is on some type; of each resource a type's machines have what is used there.
+    # Rows: each group is fully assigned, and each type's machines cover its use of each resource.
     sizes = groups, items.types * resources
     program = LinearProgram(np.repeat([1.0, -np.inf], sizes), np.repeat([np.inf, 0.0], sizes))
     for kind in range(items.types):
@@ -187,10 +184,9 @@ def _split_prices(items: Items, room: Ints, group: Ints, seconds: float) -> Floa
 
 @dataclass(frozen=True, eq=False)
 class LinearSolution:
-    """Holds the *values* of the columns and the *duals* of the rows; no solution costs less than
-    *bound*.
+    """The column *values*, the row *duals*, and a lower *bound* on the cost of any solution.
 
-    *found*: whether the values satisfy the rows. *possible*: False where it is proven that none do.
+    *found* is whether the values are feasible. *possible* is False if infeasibility is proven.
     """
 
     values: Floats
@@ -201,10 +197,10 @@ class LinearSolution:
 
 
 class LinearProgram:
-    """Minimises the columns' cost, each row's sum being from *lower* to *upper*.
+    """Minimises the cost of non-negative columns, with row sums between *lower* and *upper*.
 
-    Columns are 0 or more. It may be solved again with other columns and costs, and goes on from
-    where it was. *options* are HiGHS's own. Not thread-safe. Raises ImportError without highspy.
+    The program can be solved again with new columns and costs, using a warm start. *options* are
+    passed to HiGHS. Not thread-safe. Raises ImportError if highspy is not installed.
     """
 
     def __init__(self, lower: ArrayLike, upper: ArrayLike, **options: object) -> None:
@@ -230,7 +226,7 @@ class LinearProgram:
         most: float = np.inf,
         whole: bool = False,
     ) -> None:
-        """Adds a column with *amounts* in *rows*, at most *most*; *whole*: of whole numbers."""
+        """Adds a column with *amounts* in *rows* and upper bound *most*; integer if *whole*."""
         amounts = np.asarray(amounts, np.float64)
         self._highs.addCol(
             float(cost), 0.0, float(most), len(rows), np.asarray(rows, np.int32), amounts
@@ -247,7 +243,7 @@ class LinearProgram:
         self._highs.changeColsCost(len(costs), np.arange(len(costs), dtype=np.int32), costs)
 
     def begin_from(self, values: Floats) -> None:
-        """Begins the next search from a solution that is known."""
+        """Sets a known solution as the starting point of the next solve."""
         self._highs.setSolution(len(values), np.arange(len(values), dtype=np.int32), values)
 
     def solve(self, seconds: float = np.inf) -> LinearSolution:
@@ -258,7 +254,7 @@ class LinearProgram:
             highs.setOptionValue("time_limit", highs.getRunTime() + max(0.01, seconds))
         highs.run()
         if highs.getModelStatus() == highspy.HighsModelStatus.kSolveError:
-            highs.clearSolver()  # its last basis was at fault
+            highs.clearSolver()  # the previous basis caused the failure
             highs.run()
         info, solution, status = highs.getInfo(), highs.getSolution(), highs.getModelStatus()
         values = np.array(solution.col_value)

@@ -1,10 +1,8 @@
-"""Reads the six scenarios of the paper, in the format of the project's
-``data/cam2_scenarios.json``.
+"""Reads the CAM2 paper's six scenarios in the format of ``data/cam2_scenarios.json``.
 
 Kaseb, Mohan, Koh, Lu: Cloud Resource Management for Analyzing Big Real-Time Visual Data from
-Network Cameras, IEEE Transactions on Cloud Computing 2017. The paper prints its requirement
-vectors in figures only; those of the file are reconstructed: an inverse fit to the counts of its
-tables.
+Network Cameras, IEEE Transactions on Cloud Computing 2017. The paper gives its requirement vectors
+only as plots, so those in the file were reconstructed by fitting to the counts in its tables.
 """
 
 from __future__ import annotations
@@ -25,9 +23,7 @@ RESOURCES = (
 
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128, description="a name")]
-Count = Annotated[
-    int, msgspec.Meta(ge=0, le=10**9, description="a whole number, 0 or more, 10^9 at most")
-]
+Count = Annotated[int, msgspec.Meta(ge=0, le=10**9, description="an integer from 0 to 10^9")]
 Positive = Annotated[float, msgspec.Meta(gt=0, le=1e6, description="a number above 0")]
 
 
@@ -36,14 +32,13 @@ class InstanceType(msgspec.Struct, frozen=True):
     cores: Positive
     mem_gb: Positive
     usd_per_hour: Annotated[
-        float, msgspec.Meta(ge=0, le=1e6, description="dollars an hour, 0 or more")
+        float, msgspec.Meta(ge=0, le=1e6, description="dollars per hour, 0 or more")
     ]
     limit: Count | None = None
 
 
 class ScenarioClass(msgspec.Struct, frozen=True):
-    """Describes equal streams: *cpu_microcores* and *mem_kb* are what one of the *streams*
-    needs."""
+    """A class of identical *streams*, each of which needs *cpu_microcores* and *mem_kb*."""
 
     program: Name
     resolution: Name
@@ -57,8 +52,8 @@ class Scenario(msgspec.Struct, frozen=True):
     """Describes one scenario. *cap*: the share of a machine that is filled at most; *published*:
     the paper's results."""
 
-    cap: Annotated[float, msgspec.Meta(gt=0, le=1, description="a share above 0, 1 at most")]
-    types: Annotated[tuple[Name, ...], msgspec.Meta(description="a list of instance types' names")]
+    cap: Annotated[float, msgspec.Meta(gt=0, le=1, description="a fraction above 0 and up to 1")]
+    types: Annotated[tuple[Name, ...], msgspec.Meta(description="a list of instance type names")]
     classes: tuple[ScenarioClass, ...]
     published: dict[str, Any] = {}
     types_note: str = ""
@@ -66,7 +61,7 @@ class Scenario(msgspec.Struct, frozen=True):
 
 
 class Scenarios(msgspec.Struct, frozen=True):
-    """Describes the whole file; prices in dollars an hour, capacities of whole machines."""
+    """A scenario file. Prices are in dollars per hour, and capacities are per whole machine."""
 
     instance_types: tuple[InstanceType, ...]
     scenarios: dict[str, Scenario]
@@ -77,7 +72,7 @@ class Scenarios(msgspec.Struct, frozen=True):
 
 
 def read_scenarios(text: str, *, file: str) -> Scenarios:
-    """Reads the scenarios in *text*, which is JSON. Raises ConfigError with every mistake."""
+    """Parses the scenarios in the JSON *text*. Raises ConfigError with all errors."""
     return read_struct(text, Scenarios, file=file, form="json", look=_look)
 
 
@@ -86,7 +81,7 @@ def _look(document: dict[str, Any], mistakes: Mistakes) -> None:
     names = [t.get("name") for t in types if isinstance(t, dict)] if isinstance(types, list) else []
     for index, name in enumerate(names):
         if name in names[:index]:
-            mistakes.add_value(("instance_types", index, "name"), name, "each name once")
+            mistakes.add_value(("instance_types", index, "name"), name, "unique names")
     scenarios = document.get("scenarios")
     for key, scenario in scenarios.items() if isinstance(scenarios, dict) else ():
         wanted = scenario.get("types") if isinstance(scenario, dict) else None

@@ -1,9 +1,10 @@
-"""Searches plans by column generation: patterns that lower the cost, and a lower bound.
+"""Column generation: finds patterns that lower the cost, and a lower bound.
 
-The master is a linear program over patterns (Gilmore and Gomory 1961): every kind's demand is
-covered, no type's limit exceeded. Its duals are values of the kinds; the most valuable pattern of
-each type of machine, a knapsack in several resources, goes in if it is worth more than its machine
-costs. What no pattern is worth more than gives a bound, though the search is cut short.
+The master problem is a linear program over patterns (Gilmore and Gomory 1961) that covers each
+kind's demand within each type's limit. Its duals assign a value to each kind. For each machine
+type, a multidimensional knapsack finds the most valuable pattern, which is added if its value
+exceeds the machine's price. An upper bound on the pattern value gives a valid lower bound on the
+cost even if the search is stopped early.
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ Ints = NDArray[np.int64]
 
 _EPS = 1e-7
 _PRICING_SECONDS = 0.5
-_MOST_ITEMS, _MOST_WORK = 8, 15_000_000  # of a list of all patterns
-_EXACT_EVERY = 12  # rounds: each gives a bound, and takes longer
-_AT_ONCE = 32  # patterns, of all types together
+_MOST_ITEMS, _MOST_WORK = 8, 15_000_000  # limits for enumerating all patterns
+_EXACT_EVERY = 12  # rounds between exact pricing, which is slower but gives a bound
+_AT_ONCE = 32  # patterns added per round, over all types
 
 
 class Columns:
-    """Holds the master problem, its patterns, and the *bound* so far. Not thread-safe.
+    """The master problem, its patterns and the best *bound* so far. Not thread-safe.
 
-    With *mix*, machines of each type, it asks another question: how many streams do not fit these.
-    Machines then cost nothing, each item that is not covered costs something, and a bound over zero
-    proves that the mix does not do.
+    With *mix*, a machine count per type, it solves a feasibility problem instead: machines are
+    free, and each uncovered item has a cost. A bound above zero proves that the mix is
+    insufficient.
     """
 
     def __init__(self, items: Items, *, mix: Ints | None = None) -> None:
         self._items, self._mix = items, mix
-        # HiGHS fails on costs of millions.
+        # HiGHS fails on costs in the millions.
         dearest = max(1, int(items.price.max()))
         self._price = items.price * (0.0 if mix is not None else 1 / dearest)
         self._limit = items.limit if mix is None else mix
@@ -49,14 +50,14 @@ class Columns:
             self._master.add(10.0, [item], [1.0])
         self._pricers = [_pricer(items, kind) for kind in range(items.types)]
         self.patterns: dict[Pattern, float] = {}
-        """Those found, and how many machines of each the master's solution has."""
+        """The patterns found so far, and the machine count of each in the master's solution."""
         self.lacking = math.inf
         """Items that the master's solution does not cover."""
         self.bound = 0.0
         self.cuts: list[Cut] = []
 
     def add(self, patterns: Iterable[Pattern]) -> int:
-        """Takes *patterns* into the master; returns how many were new."""
+        """Adds *patterns* to the master and returns how many were new."""
         new = [pattern for pattern in dict.fromkeys(patterns) if pattern not in self.patterns]
         for pattern in new:
             self.patterns[pattern] = 0.0
@@ -64,7 +65,7 @@ class Columns:
         return len(new)
 
     def generate(self, expired: Callable[[], bool]) -> bool:
-        """Adds patterns until none pays any more; returns False where *expired* came before."""
+        """Adds patterns until none lowers the cost. Returns False if *expired* stopped it first."""
         items = self._items
         for turn in count(1):
             solved = self._master.solve()
@@ -92,10 +93,10 @@ class Columns:
                 return True
             if not self.add(found):
                 return True
-        raise AssertionError  # the loop has no end of its own
+        raise AssertionError  # unreachable: the loop is infinite
 
     def _guess(self, values: Floats, costs: Floats) -> Iterator[Pattern]:
-        """Yields patterns that pay, of each type some that share no kinds: they serve many."""
+        """Yields improving patterns. Those of one type have disjoint kinds, to cover more kinds."""
         for kind, pricer in enumerate(self._pricers):
             left = values.copy()
             for _ in range(max(1, _AT_ONCE // self._items.types)):
@@ -106,14 +107,14 @@ class Columns:
                 left[pattern > 0] = 0.0
 
     def rounded(self) -> Packed:
-        """Rounds the master's solution down, and adds first fit for what that leaves over."""
+        """Rounds the master's solution down and packs the remainder by first fit."""
         whole = {p: int(a + 1e-6) for p, a in self.patterns.items() if a >= 1 - 1e-6}
         return completed(self._items, whole, "columns, rounded", limit=self._limit)
 
     def choose(self, seconds: float, start: Mapping[Pattern, int] | None = None) -> Packed | None:
-        """Returns the cheapest whole choice of patterns that is found in *seconds*, if any.
+        """Returns the cheapest integer selection of patterns found within *seconds*, if any.
 
-        *start*: a choice of them to begin from.
+        *start* is a selection to start from.
         """
         items = self._items
         program = self._rows(mip_rel_gap=0.0, mip_abs_gap=0.9)
@@ -154,8 +155,10 @@ class Columns:
 
 
 class _PatternList:
-    """Finds the most valuable pattern in *members*, the list of all: kinds of items, shape (n,
-    most), padded with the number of kinds."""
+    """Finds the most valuable pattern in a complete enumeration.
+
+    *members* holds each pattern's item kinds, shape (n, most), padded with the number of kinds.
+    """
 
     def __init__(self, members: Ints) -> None:
         self._members = members
@@ -171,7 +174,7 @@ class _PatternList:
 
 
 def _pricer(items: Items, kind: int) -> _PatternList | _Pricer:
-    """Returns a list where a machine of type *kind* holds few items and no rules bind them."""
+    """Returns an enumerating pricer if type *kind* holds few items and no rules apply."""
     need, most = items.need[kind], items.most[kind]
     able = np.flatnonzero(most > 0)
     left, members = items.room[kind][None, :], np.zeros((1, 0), np.int64)
@@ -184,7 +187,7 @@ def _pricer(items: Items, kind: int) -> _PatternList | _Pricer:
             or len(members) * len(able) * items.types > _MOST_WORK
         ):
             return _Pricer(items, kind)
-        # One item more each, kinds in ascending order.
+        # Extend each pattern by one item, keeping the kinds in ascending order.
         fits = (left[:, None, :] >= need[able]).all(axis=2)
         if size:
             fits &= able >= members[:, -1:]
@@ -199,7 +202,7 @@ def _pricer(items: Items, kind: int) -> _PatternList | _Pricer:
 
 
 class _Pricer:
-    """Finds the most valuable pattern of one type of machine, under the rules that bind it."""
+    """Finds the most valuable pattern for one machine type, subject to the placement rules."""
 
     def __init__(self, items: Items, kind: int) -> None:
         self._items, self._kind = items, kind
@@ -208,8 +211,8 @@ class _Pricer:
         uses, watched = np.argwhere(items.uses), np.array(sorted(items.apart), np.int64)
         pairs = [(one, other) for one in watched for other in items.apart[one] if one < other]
         apart = np.array(pairs, np.int64).reshape(-1, 2)
-        # Rows: resources; a load is there where an item uses it; likewise for a kind that must be
-        # apart from others; and of two such kinds one.
+        # Rows: the resources; a load is present if an item uses it; a kind with an anti-affinity
+        # rule is present if it has an item; at most one of two conflicting kinds is present.
         width = len(room)
         upper = np.concatenate(
             [room / scale, np.zeros(len(uses) + len(watched)), np.ones(len(apart))]
@@ -233,9 +236,9 @@ class _Pricer:
             self._program.add(0.0, rows, amounts, most=1, whole=True)
 
     def guess(self, values: Floats) -> Ints:
-        """Returns a good pattern at once: what is worth most for its room, as many as fit."""
+        """Returns a greedy pattern, taking as many items as fit in order of value per size."""
         items, kind = self._items, self._kind
-        room = items.room[kind] - items.loads.sum(axis=0)  # for whatever load it will have
+        room = items.room[kind] - items.loads.sum(axis=0)  # reserve capacity for all loads
         share = (items.need[kind] / np.maximum(1, room)).sum(axis=1)
         left, most = room.tolist(), items.most[kind]
         counts = np.zeros(items.kinds, np.int64)
@@ -251,7 +254,7 @@ class _Pricer:
         return counts
 
     def price(self, values: Floats) -> tuple[Ints | None, float]:
-        """Returns the best pattern found, and what no pattern is worth more than."""
+        """Returns the best pattern found, and an upper bound on the value of any pattern."""
         unit = max(float(values.max(initial=0.0)), 1e-300)
         self._program.set_costs(-values / unit)
         solved = self._program.solve(_PRICING_SECONDS)

@@ -1,4 +1,4 @@
-"""Makes the JSON documents that ``edgesdk plan --json`` prints."""
+"""Builds the JSON documents that ``edgesdk plan --json`` prints."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Assignment(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes one machine: how many streams of each class it holds, and the share used of each
-    resource.
+    """One machine: its stream count per class, and its utilisation per resource.
 
-    *used* is of the whole machine, not of the target's share.
+    *used* is relative to the whole machine, not to the target.
     """
 
     instance: str
@@ -29,7 +28,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PriceSource(msgspec.Struct, frozen=True, kw_only=True):
-    """Says where the prices of the machine *types* are from; *date* is null if it is unknown."""
+    """The source of the prices of the machine *types*. *date* is null if unknown."""
 
     types: list[str]
     source: str
@@ -37,9 +36,11 @@ class PriceSource(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NeedsDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Says where the needs of the classes *streams* are from. *evidence*: ``stated`` in the input,
-    measured (``real``), measured on a ``stand-in`` for missing hardware, or a ``published``
-    figure."""
+    """The source of the requirements of the classes *streams*.
+
+    *evidence* is ``stated`` (in the input), ``real`` (measured), ``stand-in`` (measured on emulated
+    hardware) or ``published``.
+    """
 
     streams: list[str]
     evidence: str
@@ -47,21 +48,21 @@ class NeedsDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TradeOffDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what a plan costs if so many streams may move."""
+    """The cost of a plan for a given number of migrated streams."""
 
     moved: Count
     usd_per_hour: Amount
 
 
 class PlanDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk plan FILE --json`` prints; costs are dollars an hour.
+    """The output of ``edgesdk plan FILE --json``. Costs are in dollars per hour.
 
-    *status* is ``optimal`` only where the bound proves it. Where it is ``infeasible``, proven, or
-    ``unknown``, there is no plan: *shortages* and *error* say why. *gap* is the share of the cost
-    by which the plan may be above the cheapest; *instances* counts machines by type. With
-    ``--replan``, *moved* streams change machines against the earlier plan, a fresh one costs
-    *fresh_usd_per_hour*, and *trade_off* has what more or fewer moves cost. *prices* are those of
-    the types that may be rented.
+    *status* is ``optimal`` only if the bound proves it. If it is ``infeasible`` (proven) or
+    ``unknown``, there is no plan, and *shortages* and *error* give the reason. *gap* is the maximum
+    distance from the optimum as a fraction of the cost. *instances* counts machines by type. With
+    ``--replan``, *moved* is the number of migrated streams, *fresh_usd_per_hour* the cost of a plan
+    from scratch, and *trade_off* the cost with more or fewer migrations. *prices* covers the types
+    that can be launched.
     """
 
     schema: Literal[1] = 1
@@ -90,7 +91,7 @@ class PlanDocument(msgspec.Struct, frozen=True, kw_only=True):
 def refusal_document(
     problem: Problem, error: PlanError, *, scenario: str | None, seconds: float
 ) -> PlanDocument:
-    """Makes the document that says why there is no plan."""
+    """Builds the document that explains why there is no plan."""
     proven = isinstance(error, PlanInfeasible)
     return PlanDocument(
         scenario=scenario,
@@ -114,17 +115,19 @@ def earlier_plan(text: str, problem: Problem, *, file: str) -> Plan:
     try:
         document = msgspec.json.decode(text, type=PlanDocument)
     except msgspec.DecodeError as error:
-        raise ConfigError(f"{file}: {error}: expected what edgesdk plan --json printed") from None
+        raise ConfigError(f"{file}: {error}: expected the output of edgesdk plan --json") from None
     seen: set[str] = set()
     for at, assigned in enumerate(document.assignments):
         where = f"{file}: assignments[{at}]"
         if assigned.instance in seen:
-            raise ConfigError(f"{where}.instance = {assigned.instance!r}: expected each one once")
+            raise ConfigError(
+                f"{where}.instance = {assigned.instance!r}: expected unique instance ids"
+            )
         seen.add(assigned.instance)
         for name, count in assigned.streams.items():
             if not 1 <= count <= 10**9:
                 raise ConfigError(
-                    f"{where}.streams.{name} = {count}: expected a whole number, 1 or more"
+                    f"{where}.streams.{name} = {count}: expected an integer, 1 or more"
                 )
     prices = {m.name: m.microusd for m in problem.machines}
     machines = tuple(Machine(a.instance, a.type, a.streams) for a in document.assignments)

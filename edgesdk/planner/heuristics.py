@@ -1,17 +1,17 @@
-"""Makes valid plans quickly by heuristics: first fit, cosine fit, and exchanges between machines.
+"""Fast packing heuristics: first fit, cosine fit, and exchanges between machines.
 
-**First fit** places equal items together: n of them fill the first machines they meet as far as
-they go, so equal machines stay together as one *stack*, and a million streams of fifty classes cost
-no more than fifty.
+**First fit** places identical items in bulk, filling the first machines that have space. Identical
+machines are represented as one *stack*, so a million streams in fifty classes take no longer than
+fifty streams.
 
-**Cosine fit** takes a fixed set of machines and puts each item, in order of size, on the machine
-whose free room has the item's own proportions, so that no resource runs out before the others. A
-vector heuristic in the manner of Panigrahy, Talwar, Uyeda and Wieder (2011).
+**Cosine fit** takes a fixed set of machines and places each item, in order of size, on the machine
+whose free capacity best matches the item's proportions, so that no resource runs out before the
+others. It is a vector heuristic in the style of Panigrahy, Talwar, Uyeda and Wieder (2011).
 
-**Exchanges** pack nearly full machines. All items are put on machines at once, over capacity where
-it must be; then few items against few are exchanged between two machines, always the exchange that
-leaves the least over capacity, and a pair that has just exchanged rests for a while (a tabu search;
-for one resource the idea is that of Alvim, Ribeiro, Glover and Aloise 2004).
+**Exchanges** pack nearly full machines. All items are assigned first, exceeding capacity where
+necessary. Small sets of items are then swapped between two machines, always choosing the swap that
+leaves the least excess. A pair of machines that has just swapped is tabu for a few rounds (for one
+resource, this is the tabu search of Alvim, Ribeiro, Glover and Aloise 2004).
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from edgesdk.planner.items import UNLIMITED, Items, Pattern, as_pattern
 Ints = NDArray[np.int64]
 Floats = NDArray[np.float64]
 
-_MOST_STEPS = 12_000  # of one item each; beyond, columns are the better way
+_MOST_STEPS = 12_000  # one item per step; above this, column generation works better
 _MOST_CELLS = 30_000_000
-_PART = 6000  # items that are packed one by one; of more, a part is packed and repeated
+_PART = 6000  # items packed individually; above this, one part is packed and repeated
 _SPLIT_SECONDS = 1.0
 _INFLATED = (0.0, 0.003, 0.01, 0.02, 0.03, 0.04, 0.06, 0.08, 0.12, 0.2, 0.3)
 _MOST_KINDS, _MOST_MACHINES = 40, 500
-_PATIENCE = 100  # rounds without less over capacity than before
-_GIVEN, _TAKEN = 24, 40  # sets of items that are looked at in one round
-_RESTS = (2, 9)  # rounds for which a pair rests
-_SLACK = 0.01  # how much room in few places counts, beside what is over
-_MANY_KINDS = 300  # of more, one rule is tried only, and for a rest one order
+_PATIENCE = 100  # rounds without reducing the excess
+_GIVEN, _TAKEN = 24, 40  # item sets examined per round
+_RESTS = (2, 9)  # rounds for which a pair is tabu
+_SLACK = 0.01  # weight of concentrated free capacity, relative to the excess
+_MANY_KINDS = 300  # Above this, only one rule is tried, and only one order for a remainder.
 
 
 @dataclass(frozen=True)
 class Packed:
-    """Holds patterns with how many machines of each, and what found no place (per kind of item)."""
+    """Patterns with their machine counts, and the number of unplaced items of each kind."""
 
     patterns: Mapping[Pattern, int]
     left: Ints
@@ -59,7 +59,7 @@ class Packed:
 
 
 def sizes(items: Items) -> Floats:
-    """Returns each kind's needs as shares of the roomiest machine's, shape (kinds, resources)."""
+    """Returns each kind's needs relative to the largest machine, shape (kinds, resources)."""
     shares: Floats = items.need[0] / np.maximum(items.room.max(axis=0), 1)
     return shares
 
@@ -75,16 +75,17 @@ ORDERS: dict[str, Callable[[Floats], Floats]] = {
         np.maximum(size, 1e-9).min(axis=1) / np.maximum(size, 1e-9).max(axis=1)
     ),
 }
-"""By what kinds are sorted, descending, before first fit; of their :func:`sizes`.
+"""Sort keys for first fit, computed from :func:`sizes`. Kinds are sorted in descending order.
 
-The last two are variants of the first fit by ordered deviation of Han, Diehr and Cook (1994), whose
-rule is not public in full: by the difference of the largest and the smallest share of a machine,
-large ones first; and by their ratio, even ones first. The second reproduces the paper's tables.
+The last two are variants of first fit by ordered deviation (Han, Diehr and Cook 1994), whose rule
+is not fully public. One sorts by the difference between an item's largest and smallest share of a
+machine, largest first. The other sorts by their ratio, most even first, and reproduces the CAM2
+paper's tables.
 """
 
 
 def in_order(items: Items, order: str) -> list[int]:
-    """Returns the kinds in one of the ORDERS."""
+    """Returns the kinds sorted by one of the ORDERS."""
     found: list[int] = np.argsort(-ORDERS[order](sizes(items)), kind="stable").tolist()
     return found
 
@@ -100,13 +101,16 @@ RULES: dict[str, Rule] = {
         ]
     ),
 }
-"""Which type of machine is opened when an item fits no open one: the one of least cost by itself,
-for each of this kind of item that it holds, or for all that waits, were it on this type alone."""
+"""Rules for the machine type to open when an item fits on no open machine: the lowest price, the
+lowest price per item of this kind, or the lowest cost for all remaining items on that type alone.
+"""
 
 
 class OpenMachines:
-    """Tracks the free room of machines: row i stands for *times[i]* equal ones. Grows by
-    doubling; not thread-safe."""
+    """The free capacity of open machines. Row i represents *times[i]* identical machines.
+
+    The arrays grow by doubling. Not thread-safe.
+    """
 
     def __init__(self, items: Items) -> None:
         self._items = items
@@ -117,7 +121,7 @@ class OpenMachines:
         self.counts = np.zeros((64, items.kinds), np.int64 if items.kinds < 256 else np.int32)
 
     def append(self, kind: int, times: int, like: int | None = None) -> int:
-        """Adds a row, empty or a copy of row *like*; returns its index."""
+        """Adds an empty row, or a copy of row *like*, and returns its index."""
         if self.size == len(self.kind):
             for name in ("kind", "times", "left", "counts"):
                 old = getattr(self, name)
@@ -133,7 +137,7 @@ class OpenMachines:
         return row
 
     def fitting(self, item: int) -> Ints:
-        """Returns how many of *item* a machine of each row still takes."""
+        """Returns, for each row, how many more of *item* fit on one machine."""
         items, end = self._items, self.size
         kinds, left, counts = self.kind[:end], self.left[:end], self.counts[:end]
         if items.uses[item].any():
@@ -158,7 +162,7 @@ class OpenMachines:
         return found
 
     def put(self, row: int, item: int, each: int) -> None:
-        """Puts *each* of *item* on every machine of the row; below zero, takes them off."""
+        """Adds *each* of *item* to every machine of the row. A negative count removes items."""
         self.counts[row, item] += each
         if self._items.uses.size:
             self.recount(row)
@@ -166,12 +170,12 @@ class OpenMachines:
             self.left[row] -= self._items.need[self.kind[row]][item] * each
 
     def recount(self, row: int) -> None:
-        """Computes what is left on the machines of the row from what they hold."""
+        """Recomputes the row's free capacity from its contents."""
         kind = int(self.kind[row])
         self.left[row] = self._items.room[kind] - self._items.used(kind, self.counts[row])
 
     def fill(self, row: int, item: int, each: int, waiting: int) -> int:
-        """Puts up to *each* of *item* on each machine of the row; returns what still waits."""
+        """Adds up to *each* of *item* to every machine of the row; returns the number left."""
         full, rest = divmod(waiting, each)
         times = int(self.times[row])
         if full >= times:
@@ -198,10 +202,10 @@ def first_fit(
     below: int | None = None,
     method: str = "first fit",
 ) -> Packed:
-    """Packs *demand* (default: all) by first fit in *order*, opening types by *rule*.
+    """Packs *demand* (default: all) by first fit in *order*, opening machines by *rule*.
 
-    Machines at no cost are opened first. *types* restricts the types, *limit* how many there are.
-    It is given up, with streams left over, as soon as it costs *below* or more.
+    Free machines are opened first. *types* restricts the machine types, and *limit* their numbers.
+    Packing stops, leaving streams unplaced, as soon as the cost reaches *below*.
     """
     waiting = (items.demand if demand is None else demand).copy()
     free = (items.limit if limit is None else limit).copy()
@@ -247,9 +251,10 @@ def first_fit(
 def best_first_fit(
     items: Items, *, demand: Ints | None = None, limit: Ints | None = None, quick: bool = False
 ) -> Packed:
-    """Returns the cheapest of first fit in every order and by every rule, and on one type alone.
+    """Returns the cheapest first fit over all orders, rules and single machine types.
 
-    What leaves nothing over wins over what does; the method says which it was. *quick* tries few.
+    A complete packing beats an incomplete one, and the result's method names the winning variant.
+    *quick* tries only a few variants.
     """
     best: Packed | None = None
     rules = RULES if items.kinds <= _MANY_KINDS else {"per rest": RULES["per rest"]}
@@ -282,7 +287,7 @@ def best_first_fit(
 def completed(
     items: Items, patterns: Mapping[Pattern, int], method: str, *, limit: Ints | None = None
 ) -> Packed:
-    """Returns *patterns*, and by first fit on further machines what they leave over."""
+    """Returns *patterns* plus additional machines for the remaining items, packed by first fit."""
     limit = items.limit if limit is None else limit
     held = np.zeros_like(items.demand)
     there = np.zeros(items.types, np.int64)
@@ -298,16 +303,16 @@ def completed(
     return Packed(total, tail.left, items.cost(total), method)
 
 
-_A_STEP = 0.3  # of the whole order, by which one who was left over moves forward
+_A_STEP = 0.3  # fraction of the order by which an unplaced item moves forward
 
 
 def squeaky_wheel_fit(
     items: Items, start: Packed, expired: Callable[[], bool], *, trials: int, atleast: int
 ) -> Packed:
-    """Repeats first fit *trials* times, with items that found no place moved to the front; returns
-    the packing that leaves over the least, *start* at worst.
+    """Repeats first fit up to *trials* times, moving unplaced items towards the front.
 
-    It ends with the first that leaves nothing over, or when *expired*, after *atleast* trials.
+    Returns the packing with the fewest unplaced items, or *start* if none is better. Stops at the
+    first complete packing, or when *expired* after at least *atleast* trials.
     """
     best = start
     rank = 1 - np.argsort(in_order(items, "sum")) / max(1, items.kinds)
@@ -337,9 +342,9 @@ def squeaky_wheel_fit(
 def cosine_fit(
     items: Items, mix: Ints, expired: Callable[[], bool], order: str = "largest"
 ) -> Packed | None:
-    """Puts items one by one into *mix* machines of each type; those that fit none are left over.
+    """Places items one by one on *mix* machines of each type. Items that do not fit remain.
 
-    None where there are too many, or streams that share loads, or time is up.
+    Returns None if there are too many items, streams share loads, or time runs out.
     """
     size = int(mix.sum())
     steps = int(items.demand.sum())
@@ -379,12 +384,12 @@ def cosine_fit(
 
 
 def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None:
-    """Returns the cosine fit into the cheapest mix of machines that takes all items, or nearly.
+    """Returns the cosine fit for the cheapest machine mix that holds all or nearly all items.
 
-    Mixes are taken from the cheapest up; what one leaves over is put on further machines by first
-    fit, and the cheapest result counts. Of very many streams an equal part is packed and repeated,
-    then the rest: a million take no longer than thousands. Where streams share loads, every machine
-    keeps room for all of them. None where nothing was found.
+    Mixes are tried cheapest first. Unplaced items go on additional machines by first fit, and the
+    cheapest result wins. For very large inputs, one part is packed and repeated before the
+    remainder is packed, so a million streams take no longer than thousands. If streams share loads,
+    every machine reserves capacity for all loads. Returns None if no packing was found.
     """
     if items.uses.any():
         packed = fit_cheapest_mix(_without_loads(items), expired)
@@ -420,7 +425,7 @@ def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None
 
 
 def _without_loads(items: Items) -> Items:
-    """Returns *items* without shared loads, on machines less room for all of them."""
+    """Returns *items* without shared loads, subtracting all loads from each machine's capacity."""
     room = np.maximum(0, items.room - items.loads.sum(axis=0))
     return replace(items, room=room, uses=np.zeros_like(items.uses))
 
@@ -431,10 +436,10 @@ def _less(items: Items, demand: Ints, limit: Ints) -> Items:
 
 
 def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]) -> Packed | None:
-    """Packs all items on *mix* machines of each type, beginning from *start*, which has at most so
-    many; None if it finds no way.
+    """Packs all items on *mix* machines of each type, starting from the packing *start*.
 
-    None too for rules that this does not know (loads, apart, needs by device).
+    *start* must not exceed *mix*. Returns None if no packing is found, or if the problem has
+    unsupported rules (shared loads, anti-affinity, per-device requirements).
     """
     types = np.repeat(np.arange(items.types), mix)
     if not items.plain or not items.same_need or items.kinds > _MOST_KINDS:
@@ -452,7 +457,7 @@ def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]
     one = np.eye(items.kinds, dtype=np.int64)
     pairs = [one[i] + one[j] for i, j in combinations_with_replacement(range(items.kinds), 2)]
     sets = np.array([0 * one[0], *one, *pairs])
-    rests = np.zeros((len(types), len(types)), np.int64)  # until which round
+    rests = np.zeros((len(types), len(types)), np.int64)  # tabu until this round
     turn, least, since = 0, np.inf, 0
     while True:
         turn += 1
@@ -489,7 +494,7 @@ def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]
 
 
 def _spread(items: Items, types: Ints, start: Packed) -> Ints:
-    """Returns the items on each machine, shape (machines, kinds), as *start* has them."""
+    """Returns the items on each machine of *start*, shape (machines, kinds)."""
     counts = np.zeros((len(types), items.kinds), np.int64)
     free = [list(np.flatnonzero(types == kind)) for kind in range(items.types)]
     for pattern, times in start.patterns.items():
@@ -508,7 +513,7 @@ def _packed(items: Items, types: Ints, counts: Ints) -> Packed:
 
 
 def _harm(left: Floats) -> Floats:
-    """Returns what is over capacity, less a bonus for free room that lies in few places."""
+    """Returns the excess over capacity, minus a bonus for concentrated free capacity."""
     room = np.maximum(left, 0).sum(axis=-1)
     harm: Floats = -np.minimum(left, 0).sum(axis=-1) - _SLACK * room * room
     return harm

@@ -1,7 +1,8 @@
-"""Converts a problem to integer arrays, on which the search works, and says what is short in it.
+"""Converts a problem to the integer arrays that the search uses, and explains infeasibility.
 
-Streams that must share are one *item*, and items with equal needs and rules are one kind with a
-demand. A *pattern* is how many of each kind one machine holds, int64 of shape (kinds,).
+Streams that must share a machine form one *item*. Items with equal requirements and rules form one
+*kind*, whose demand is their number. A *pattern* is the number of items of each kind on one
+machine: int64 of shape (kinds,).
 """
 
 from __future__ import annotations
@@ -17,22 +18,26 @@ from edgesdk.planner.problem import Machine, Problem, StreamClass
 
 Ints = NDArray[np.int64]
 Pattern = tuple[int, tuple[tuple[int, int], ...]]
-"""A machine type's index, and (kind, how many) in order of kind."""
+"""A machine type's index, and (kind, count) pairs sorted by kind."""
 
 Unit = tuple[Mapping[str, int], int]
-"""What one item stands for, streams by class, and how many such items there are."""
+"""The streams in one item by class, and the number of such items."""
 
 UNLIMITED = np.int64(1) << 50
 
 
 @dataclass(frozen=True, eq=False)
 class Items:
-    """Kinds of items and types of machines; arrays are read-only by convention.
+    """Item kinds and machine types as arrays, which must not be modified.
 
-    Shapes: demand (kinds,); need, for each type, (kinds, resources), shared between types of one
-    device; room (types, resources); price, limit (types,); most (types, kinds), how many of a kind
-    alone fit one machine, 0 where it may not be there; loads (groups, resources); uses (kinds,
-    groups) bool. apart has, for each kind that may not be beside others, those.
+    * demand: (kinds,).
+    * need: (kinds, resources) for each type, shared between types with the same device.
+    * room: (types, resources).
+    * price, limit: (types,).
+    * most: (types, kinds), the items of one kind that fit on an empty machine; 0 if not allowed.
+    * loads: (groups, resources).
+    * uses: (kinds, groups), bool.
+    * apart: for each kind with an anti-affinity rule, the kinds that it must not be placed with.
     """
 
     problem: Problem
@@ -57,16 +62,16 @@ class Items:
 
     @property
     def plain(self) -> bool:
-        """Returns whether there are neither shared loads nor kinds that must be apart."""
+        """Whether the problem has neither shared loads nor anti-affinity rules."""
         return not self.uses.any() and not self.apart
 
     @cached_property
     def same_need(self) -> bool:
-        """Returns whether every kind needs the same on all types."""
+        """Whether every kind has the same requirements on all machine types."""
         return all(need is self.need[0] for need in self.need)
 
     def used(self, kind: int, counts: Ints) -> Ints:
-        """Returns what *counts* of each item use of a machine of type *kind*, shared loads once."""
+        """Returns the resources that *counts* items use on type *kind*, with shared loads once."""
         total: Ints = counts @ self.need[kind]
         if self.uses.size:
             total = total + self.uses[counts > 0].any(axis=0) @ self.loads
@@ -87,10 +92,10 @@ class Items:
         return sum(int(self.price[kind]) * n for (kind, _), n in patterns.items())
 
     def machines(self, patterns: Mapping[Pattern, int]) -> list[Machine]:
-        """Returns the machines that *patterns*, with how many of each, stand for.
+        """Expands *patterns* and their counts into machines.
 
-        A kind that is covered more often than demanded is left out of the last ones; machines
-        that then hold nothing are left out too.
+        Items in excess of the demand are removed from the last machines, and machines that become
+        empty are omitted.
         """
         left = [list(units) for units in self.units]  # consumed from the end
         made: list[Machine] = []
@@ -127,9 +132,9 @@ def _draw(left: list[Unit], count: int, streams: dict[str, int]) -> None:
 
 
 def make_items(problem: Problem, *, merged: bool = True) -> Items:
-    """Converts *problem* to arrays. Kinds without demand are left out.
+    """Converts *problem* to arrays, omitting kinds without demand.
 
-    merged: interchangeable classes are one kind; else a kind tells which class it is.
+    With *merged*, interchangeable classes form one kind. Otherwise each kind identifies its class.
     """
     classes = {c.name: c for c in problem.classes}
     apart_of: dict[str, set[str]] = {}
@@ -145,7 +150,7 @@ def make_items(problem: Problem, *, merged: bool = True) -> Items:
             key = _key(members, devices, apart_of)
         alike.setdefault(key, []).append((bundle, count))
     kinds, types, width = len(alike), len(problem.machines), len(problem.resources)
-    # Of each kind its first bundle, for all are alike: a row for each class in it.
+    # All bundles of a kind are alike, so use the first: one row for each class in it.
     rows = [
         (item, classes[name], each)
         for item, units in enumerate(alike.values())
@@ -205,7 +210,7 @@ def make_items(problem: Problem, *, merged: bool = True) -> Items:
 
 
 def _bundles(problem: Problem) -> list[Unit]:
-    """Returns the streams that must share a machine together, and all others one by one."""
+    """Returns the streams as bundles: those that must share a machine together, others singly."""
     counts = {c.name: c.count for c in problem.classes}
     bundles: list[Unit] = []
     for rule in problem.together:
@@ -223,7 +228,7 @@ def _key(
     devices: Sequence[str],
     apart_of: Mapping[str, set[str]],
 ) -> object:
-    """Returns what is equal for items that are interchangeable."""
+    """Returns a key that is equal for interchangeable items."""
     if any(c.at_most is not None or c.name in apart_of for c, _ in members):
         return tuple((c.name, each) for c, each in members)
     return tuple(
@@ -238,12 +243,12 @@ def _key(
 
 
 def shortages(items: Items) -> list[str]:
-    """Lists reasons for which there is no plan that need no search; empty where there is none of
-    them.
+    """Lists the causes of infeasibility that can be found without a search.
 
-    A stream that no machine holds; streams that together need more than all the machines that they
-    may be on have, of one resource; equal streams that fit these machines in smaller number; and
-    streams that must be apart, with fewer machines than they need.
+    * A stream fits on no machine.
+    * Streams need more of a resource than all their allowed machines provide.
+    * The allowed machines hold fewer streams of a class than it has.
+    * An anti-affinity rule needs more machines than are available.
     """
     nowhere = np.flatnonzero(~(items.most > 0).any(axis=0))
     return (
@@ -255,10 +260,9 @@ def shortages(items: Items) -> list[str]:
 
 
 def least_machines(items: Items) -> tuple[int, str]:
-    """Returns how many machines any plan has at least, and the class that needs most of them by
-    itself.
+    """Returns a lower bound on the number of machines, and the class that needs the most.
 
-    Zero and no name where no machine can be of use.
+    Returns zero and no name if no machine is usable.
     """
     if not items.kinds or not items.types:
         return 0, ""
@@ -268,9 +272,9 @@ def least_machines(items: Items) -> tuple[int, str]:
 
 
 def unplaced(items: Items, left: Ints) -> list[str]:
-    """Names the streams that found no place, when *left* of each kind are over."""
+    """Describes the unplaced streams, given the number *left* of each kind."""
     return [
-        f"{left[item]} of {_name(items, int(item))} find no place: "
+        f"{left[item]} of {_name(items, int(item))} cannot be placed: "
         + _amounts(items, items.need[0][item] * left[item])
         for item in np.flatnonzero(left)
     ]
@@ -291,13 +295,13 @@ def _machines(items: Items, types: Iterable[int]) -> str:
 
 
 def _members(items: Items, item: int) -> list[tuple[StreamClass, int]]:
-    """Returns the classes of one item, and how many streams of each it has."""
+    """Returns the classes in one item, with the number of streams of each."""
     classes = {c.name: c for c in items.problem.classes}
     return [(classes[name], each) for name, each in items.units[item][0][0].items()]
 
 
 def _why_nowhere(items: Items, item: int) -> str:
-    """Says why no machine holds one *item*, though it were empty."""
+    """Explains why *item* fits on no machine, even an empty one."""
     name, members = _name(items, item), _members(items, item)
     allowed = [
         t
@@ -305,7 +309,7 @@ def _why_nowhere(items: Items, item: int) -> str:
         if all(c.machines is None or machine.name in c.machines for c, _ in members)
     ]
     if not allowed:
-        return f"{name} may be on no machine type: {_why_not_allowed(items, members)}"
+        return f"{name} is not allowed on any machine type: {_why_not_allowed(items, members)}"
     own = items.uses[item] @ items.loads
     short = []
     for r, resource in enumerate(items.problem.resources):
@@ -313,7 +317,7 @@ def _why_nowhere(items: Items, item: int) -> str:
         need = int((items.need[kind][item] + own)[r])
         if need > most:
             short.append(
-                f"{resource.name}: one needs {resource.shown(need)}, the roomiest machine "
+                f"{resource.name}: one needs {resource.shown(need)}, the largest machine "
                 f"({items.problem.machines[kind].name}) may be filled to {resource.shown(most)}, "
                 f"short by {resource.shown(need - most)}"
             )
@@ -337,19 +341,19 @@ def _why_nowhere(items: Items, item: int) -> str:
 
 def _why_not_allowed(items: Items, members: list[tuple[StreamClass, int]]) -> str:
     if not items.types:
-        return "there is none"
-    if words := [f"of {c.name}, {c.location}" for c, _ in members if c.location]:
+        return "none is defined"
+    if words := [f"for {c.name}, {c.location}" for c, _ in members if c.location]:
         return "; ".join(words)
     if len(members) > 1 and all(c.machines != frozenset() for c, _ in members):
         open_to = [
             f"{c.name} on {', '.join(sorted(c.machines or ())) or 'none'}" for c, _ in members
         ]
-        return f"they must share one, and may be: {'; '.join(open_to)}"
-    return "its location leaves none"
+        return f"they must share a machine, but their allowed types are: {'; '.join(open_to)}"
+    return "its location excludes all of them"
 
 
 def _too_few_places(items: Items) -> list[str]:
-    """Kinds that by themselves, on empty machines, do not all fit those that there are."""
+    """Reports kinds that exceed the available machines even with those machines to themselves."""
     found = []
     for item in range(items.kinds):
         types = np.flatnonzero(items.most[:, item] > 0)
@@ -367,7 +371,7 @@ def _too_few_places(items: Items) -> list[str]:
 
 
 def _too_few_for_those_apart(items: Items) -> list[str]:
-    """Kinds that may not be neighbours need machines of their own each."""
+    """Reports anti-affinity rules that need more machines than are available."""
     found = []
     for names in items.problem.apart:
         units = [set(found[0][0]) for found in items.units]
@@ -381,14 +385,14 @@ def _too_few_for_those_apart(items: Items) -> list[str]:
         if needed > have:
             apart = ", ".join(names[:5]) + (" and others" if len(names) > 5 else "")
             found.append(
-                f"{apart} must be apart and need {needed} machines, and there are "
+                f"{apart} must be apart and need {needed} machines, but the limit is "
                 f"{_machines(items, types)}; short by {needed - have}"
             )
     return found
 
 
 def _too_many(items: Items) -> list[str]:
-    """For each set of types to which some kinds are confined: their needs against its machines."""
+    """Compares the demand of kinds restricted to a set of types with that set's capacity."""
     found = []
     masks = {tuple(row) for row in (items.most > 0).T.tolist()}
     for mask in sorted(masks, key=lambda m: -sum(m)):
@@ -397,7 +401,7 @@ def _too_many(items: Items) -> list[str]:
             continue
         inside = ~((items.most > 0) & ~np.array(mask)[:, None]).any(axis=0)
         least = np.min(np.stack([items.need[t] for t in types]), axis=0)
-        # Each shared load is there once at least.
+        # Each shared load is needed at least once.
         needed = (items.demand * inside) @ least + items.uses[inside].any(axis=0) @ items.loads
         have = items.limit[types].astype(object) @ items.room[types].astype(object)
         for resource, need, room in zip(items.problem.resources, needed, have, strict=True):

@@ -1,8 +1,9 @@
 """Compares the CAM2 paper's tables 6, 9, 11 and 13 with this planner's results and optima.
 
-Kaseb, Mohan, Koh, Lu (IEEE TCC 2017). Its requirement vectors are reconstructed (see
-:mod:`edgesdk.planner.cam2`), and so is what its strategies do: each row says by which rule ours
-comes about. Its 24-hour run cannot be squared with the vectors and is not claimed.
+Kaseb, Mohan, Koh, Lu (IEEE TCC 2017). Both the requirement vectors (see
+:mod:`edgesdk.planner.cam2`) and the paper's strategies are reconstructed, so each row names the
+rule that produced its result. The paper's 24-hour run is inconsistent with the vectors and is not
+reproduced.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Reads the input of ``edgesdk plan``, TOML or JSON: its tables, and the problem they state.
+"""Parses the TOML or JSON input of ``edgesdk plan`` into a planning problem.
 
-People write amounts in cores, GB, the share of one accelerator, and Mb/s.
-Every mistake is told at once, each with file, line, field, value and what was expected. Amounts
-become whole numbers here, needs rounded up and capacities down: a plan that holds in them holds.
+The file gives amounts in cores, GB, fractions of one accelerator, and Mb/s. All errors are reported
+together, each with its file, line, field, value and expected form. Amounts are converted to
+integers, rounding requirements up and capacities down, so a plan that is valid for the integers is
+also valid for the original amounts.
 """
 
 from __future__ import annotations
@@ -34,39 +35,39 @@ from edgesdk.toml.structs import read_struct
 
 
 class Latency(int):
-    """Holds nanoseconds; in the file they are a text such as ``"50ms"``."""
+    """A latency in nanoseconds, written in the file as a string such as ``"50ms"``."""
 
 
-# What is printed as it stands has no control characters: a terminal takes them for orders.
+# Text that is printed verbatim must not contain control characters, which a terminal would execute.
 _PRINTABLE = r"^[^\x00-\x1f\x7f]*\Z"
 _NAME = r"^[A-Za-z0-9][A-Za-z0-9._@:+-]{0,127}\Z"
 _SIZE = r"^[1-9][0-9]{0,4}x[1-9][0-9]{0,4}\Z"
 _DATE = r"^\d{4}-\d\d-\d\d\Z"
 
 Name = Annotated[
-    str, Meta(pattern=_NAME, description="a name of letters, digits and '._@:+-', 128 at most")
+    str, Meta(pattern=_NAME, description="a name of at most 128 letters, digits and '._@:+-'")
 ]
-Text = Annotated[str, Meta(max_length=4096, pattern=_PRINTABLE, description="a text")]
+Text = Annotated[str, Meta(max_length=4096, pattern=_PRINTABLE, description="a string")]
 Words = Annotated[
     str,
     Meta(
         pattern=_PRINTABLE.replace("*", "+"),
         max_length=4096,
-        description="a text without control characters",
+        description="a string without control characters",
     ),
 ]
 Share = Annotated[
-    float, Meta(ge=1e-6, le=1, description="a share above 0 (from 0.000001) to 1, such as 0.7")
+    float, Meta(ge=1e-6, le=1, description="a fraction from 0.000001 to 1, such as 0.7")
 ]
 Amount = Annotated[float, Meta(ge=0, le=1e9, description=AMOUNT_FORM)]
 Dollars = Annotated[
-    float, Meta(ge=0, le=1e6, description="dollars an hour, 0 to 10^6, such as 0.209")
+    float, Meta(ge=0, le=1e6, description="dollars per hour, 0 to 10^6, such as 0.209")
 ]
 Positive = Annotated[
     float, Meta(gt=0, le=1e6, description="a number above 0 and up to 10^6, such as 10")
 ]
-Count = Annotated[int, Meta(ge=0, le=10**9, description="a whole number, 0 or more, 10^9 at most")]
-Whole = Annotated[int, Meta(ge=1, le=10**9, description="a whole number, 1 or more")]
+Count = Annotated[int, Meta(ge=0, le=10**9, description="an integer from 0 to 10^9")]
+Whole = Annotated[int, Meta(ge=1, le=10**9, description="an integer, 1 or more")]
 Size = Annotated[str, Meta(pattern=_SIZE, description='a size such as "1280x720"')]
 Date = Annotated[str, Meta(pattern=_DATE, description='a date such as "2026-01-31"')]
 Amounts = dict[Name, Amount]
@@ -74,9 +75,9 @@ Names = Annotated[tuple[Name, ...], Meta(description='a list of names, such as [
 
 
 class ResourceEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[resources.NAME]``: amounts are counted in whole *steps* of its unit.
+    """The table ``[resources.NAME]``. Amounts are counted in integer *steps* of its unit.
 
-    A *whole* resource is not subject to the target: a number of models, of USB ports.
+    The utilisation target does not apply to a *whole* resource, such as model slots or USB ports.
     """
 
     unit: Text = ""
@@ -85,12 +86,12 @@ class ResourceEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[streams.NAME]``: *count* streams that need the same.
+    """The table ``[streams.NAME]``: *count* streams with identical requirements.
 
-    One needs ``needs + fps * needs_per_fps``, or what the test run in *profile* says; *evidence*
-    and *source* tell what those figures are worth (a profile has its own). To carry the
-    plan out it has to be said what runs, *app*, and on which *cameras*: a URI by name, *count* of
-    them.
+    Each stream requires ``needs + fps * needs_per_fps``, or the amounts predicted by *profile*.
+    *evidence* and *source* state where the figures come from; a profile has its own. Applying the
+    plan also requires *app*, the application to run, and *cameras*, which maps *count* names to
+    URIs.
     """
 
     count: Count
@@ -118,20 +119,18 @@ class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[loads.NAME]``: what streams on one machine share, counted once, such as a
-    resident model."""
+    """The table ``[loads.NAME]``: a cost shared by a machine's streams, such as a model."""
 
     needs: Amounts
 
 
 class MachineEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[machines.NAME]``: a type of machine; *existing* ones are there already and cost
-    nothing.
+    """The table ``[machines.NAME]``: a machine type. *existing* machines cost nothing.
 
-    *regions* has prices by region: each is a type of its own, ``NAME@REGION``. *price* takes price,
-    capacity and region from the price list, but for what stands here. *price_source* and
-    *price_date* say where prices that stand here are from. *device* is its device class, by which a
-    stream's ``needs_on`` is chosen.
+    *regions* gives prices by region and creates one type ``NAME@REGION`` for each. *price* refers
+    to a price list entry, which supplies the price, capacity and region unless they are set here.
+    *price_source* and *price_date* document prices that are set here. *device* is the device class,
+    which selects a stream's ``needs_on`` entry.
     """
 
     capacity: Amounts = {}
@@ -147,8 +146,7 @@ class MachineEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LinkEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[[links]]``: from where cameras are to where machines are; *bandwidth* in
-    Mb/s."""
+    """A ``[[links]]`` entry from a camera location to a machine region. *bandwidth* is in Mb/s."""
 
     place: Name
     region: Name
@@ -157,22 +155,20 @@ class LinkEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TogetherEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[[together]]``: streams that must share a machine, one of each, or all of
-    them."""
+    """A ``[[together]]`` entry: streams that must share a machine, pairwise or all together."""
 
     streams: Names
     each: Annotated[Literal["stream", "all"], Meta(description='"stream" or "all"')] = "stream"
 
 
 class ApartEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[[apart]]``: streams of which no two may share a machine."""
+    """An ``[[apart]]`` entry: streams of which no two may share a machine."""
 
     streams: Names
 
 
 class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes the whole file. *target*: how full machines are planned; *overload*: what is too
-    full."""
+    """A plan file. *target* is the planned utilisation, and *overload* the overload threshold."""
 
     schema: Annotated[Literal[1], Meta(description="1, the version this edgesdk reads")] = 1
     target: Share = 0.7
@@ -188,8 +184,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class Estimate:
-    """Holds a test run's estimate of what one stream needs, and what a machine needs once for all
-    of them."""
+    """A profile's estimate of the requirements per stream and the fixed ones per machine."""
 
     needs: Mapping[str, float]
     shared: Mapping[str, float]
@@ -198,7 +193,7 @@ class Estimate:
 
 
 Estimator = Callable[[str, float, int, int], Estimate]
-"""(profile's path, fps, width, height); raises EdgeError where the profile does not tell."""
+"""Called with (profile path, fps, width, height). Raises EdgeError if there is no estimate."""
 
 
 def read_plan_input(
@@ -208,9 +203,9 @@ def read_plan_input(
     form: Literal["toml", "json"],
     prices: Callable[[], PriceList] = builtin_prices,
 ) -> PlanInput:
-    """Reads and checks the file's tables. Raises ConfigError with every mistake, one a line.
+    """Parses and validates a plan file. Raises ConfigError with one line per error.
 
-    *prices* is asked where a machine refers to the price list.
+    *prices* is called only if a machine refers to the price list.
     """
     known = cache(prices)
     given = read_struct(
@@ -226,7 +221,7 @@ def read_plan_input(
 
 
 def _priced(entry: MachineEntry, prices: Callable[[], PriceList]) -> MachineEntry:
-    """*entry* with what the price list says of it; what it says itself goes before."""
+    """Returns *entry* completed from the price list. Its own values take precedence."""
     if entry.price is None:
         return entry
     found = prices().find(entry.price)
@@ -241,7 +236,7 @@ def _priced(entry: MachineEntry, prices: Callable[[], PriceList]) -> MachineEntr
 
 
 def problem_of(given: PlanInput, *, estimate: Estimator | None = None) -> Problem:
-    """Makes the problem that *given* states, in whole units."""
+    """Converts *given* to a problem in integer units."""
     resources = _resources(given)
     loads = {
         name: _vector(load.needs, resources, ROUND_CEILING) for name, load in given.loads.items()
@@ -286,7 +281,7 @@ def problem_of(given: PlanInput, *, estimate: Estimator | None = None) -> Proble
 
 
 def _resources(given: PlanInput) -> tuple[Resource, ...]:
-    """Those that any machine has, in a steady order; what no machine states is not limited."""
+    """Returns the resources that any machine declares, in a stable order. Others are unlimited."""
     stated = {name for machine in given.machines.values() for name in machine.capacity}
     declared = {
         name: Resource(name, entry.unit, entry.steps, entry.whole)
@@ -329,7 +324,7 @@ def _machines(given: PlanInput, resources: tuple[Resource, ...]) -> tuple[Machin
 def _needs(
     name: str, stream: StreamEntry, estimate: Estimator | None
 ) -> tuple[dict[str, float], Mapping[str, float], str, str]:
-    """One stream's needs, those of what it shares with others of its profile, and their origin."""
+    """Returns a stream's requirements, those shared by its profile's streams, and their source."""
     needs = dict(stream.needs)
     for resource, each in stream.needs_per_fps.items():
         product = Decimal(repr(each)) * Decimal(repr(stream.fps or 0.0))
@@ -348,8 +343,7 @@ def _needs(
 def _allowed(
     stream: StreamEntry, given: PlanInput, machines: tuple[MachineType, ...]
 ) -> frozenset[str] | None:
-    """Returns the types that *stream* may be on, by its own words and by the links from its place;
-    None for all."""
+    """Returns the types that *stream*'s constraints and links allow, or None for all types."""
     links = {link.region: link for link in given.links if link.place == stream.place}
     allowed = set()
     for machine in machines:
@@ -371,7 +365,7 @@ def _names(machine: MachineType) -> set[str]:
 
 
 def _location(stream: StreamEntry, given: PlanInput, machines: tuple[MachineType, ...]) -> str:
-    """Says what keeps *stream* off all machines where it is their place."""
+    """Explains which location constraint excludes *stream* from all machines."""
     used = {machine.region for machine in machines}
     links = [k for k in given.links if k.place == stream.place and k.region in used]
     words = []
@@ -383,7 +377,7 @@ def _location(stream: StreamEntry, given: PlanInput, machines: tuple[MachineType
             words.append(f"{asked}, and no link from {stream.place} states a latency")
         elif least > stream.max_latency:
             over = (least - stream.max_latency) / 1e6
-            words.append(f"{asked}, and {region}, the nearest, is {over:g} ms too far")
+            words.append(f"{asked}, and the nearest region, {region}, exceeds it by {over:g} ms")
     if stream.min_bandwidth is not None:
         asked = f"min_bandwidth is {stream.min_bandwidth:g} Mb/s"
         widths = [(link.bandwidth, link.region) for link in links if link.bandwidth is not None]
@@ -392,7 +386,7 @@ def _location(stream: StreamEntry, given: PlanInput, machines: tuple[MachineType
             words.append(f"{asked}, and no link from {stream.place} states a bandwidth")
         elif most < stream.min_bandwidth:
             short = stream.min_bandwidth - most
-            words.append(f"{asked}, and {region}, the widest, is {short:g} Mb/s short")
+            words.append(f"{asked}, and the fastest link, to {region}, is {short:g} Mb/s short")
     return "; ".join(words)
 
 

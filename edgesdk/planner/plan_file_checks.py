@@ -1,5 +1,4 @@
-"""Finds the mistakes of a plan file that no single field has: unknown names, fields that need each
-other, rules that contradict."""
+"""Cross-field validation of a plan file: unknown names, missing fields and conflicting rules."""
 
 from __future__ import annotations
 
@@ -12,13 +11,13 @@ from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, dotted, nearest, shown
 
 AMOUNT_FORM = "an amount, 0 to 10^9, such as 0.5"
-_FORM_MOST = 1e9  # what is more has the wrong form anyway
+_FORM_MOST = 1e9  # larger values are already rejected by the field's own check
 
 
 def look_between_fields(
     document: dict[str, Any], mistakes: Mistakes, prices: Callable[[], PriceList]
 ) -> None:
-    """Checks what depends on several fields: unknown names, and fields that need each other."""
+    """Reports errors that involve several fields, such as unknown names and missing fields."""
     checks = _Checks(document, mistakes)
     for name, stream in checks.streams.items():
         checks.look_at_stream(("streams", name), stream)
@@ -31,7 +30,9 @@ def look_between_fields(
     checks.look_at_links()
     target, overload = document.get("target", 0.7), document.get("overload")
     if _is_number(target) and _is_number(overload) and 0 < overload < target <= 1:
-        expected = f"target, {target:g}, or more: machines would be planned too full"
+        expected = (
+            f"at least the target, {target:g}: otherwise machines are planned to be overloaded"
+        )
         mistakes.add_value(("overload",), overload, expected)
     for table in ("streams", "machines"):
         if document.get(table) == {}:
@@ -39,8 +40,10 @@ def look_between_fields(
 
 
 class _Checks:
-    """Holds the tables of an unchecked document, where a value of the wrong type counts as absent,
-    and the names that may be referred to."""
+    """The tables of an unvalidated document, and the names that they may refer to.
+
+    A value of the wrong type is treated as absent.
+    """
 
     def __init__(self, document: dict[str, Any], mistakes: Mistakes) -> None:
         self._mistakes = mistakes
@@ -51,7 +54,7 @@ class _Checks:
             [(i, _stated(e)) for i, e in _listed(document.get(key)) if isinstance(e, dict)]
             for key in ("links", "together", "apart")
         )
-        # The largest amount of each resource that can be counted in its steps, and its unit.
+        # The largest representable amount of each resource, and its unit.
         self.resources = {r.name: (MOST_UNITS / r.scale, r.unit) for r in STANDARD.values()}
         for name, entry in _named(document, "resources").items():
             steps, unit = entry.get("steps", 1_000_000), entry.get("unit")
@@ -60,7 +63,7 @@ class _Checks:
                 MOST_UNITS / steps,
                 unit if isinstance(unit, str) and unit else name,
             )
-        # The names that a stream may use for machines, ``NAME@REGION`` among them.
+        # The machine names that a stream may use, including ``NAME@REGION``.
         self.types = list(self.machines)
         self.regions: dict[str, None] = {}
         for name, machine in self.machines.items():
@@ -77,7 +80,7 @@ class _Checks:
         self.places = {p for _, link in self.links if isinstance(p := link.get("place"), str)}
 
     def look_up(self, path: KeyPath, wanted: str, known: Collection[str], what: str) -> None:
-        """Reports a mistake if *wanted* is not one of the *known* names of *what*."""
+        """Reports an error if *wanted* is not among the *known* names of *what*."""
         if wanted not in known:
             self._mistakes.add_value(path, wanted, f"the name of {what}; {nearest(wanted, known)}")
 
@@ -113,7 +116,7 @@ class _Checks:
                     add_value((*path, resource), amount, AMOUNT_FORM)
         table = f"[{dotted(at)}]"
         if not any(stream.get(key) for key in ("needs", "needs_per_fps", "profile")):
-            words = "does not say what a stream needs: add needs, needs_per_fps or profile"
+            words = "has no resource requirements: add needs, needs_per_fps or profile"
             add(at, f"{table} {words}")
         for key in ("needs_per_fps", "profile"):
             if stream.get(key) and "fps" not in stream:
@@ -122,7 +125,7 @@ class _Checks:
             add(at, f"{table} has profile and no resolution: add one")
         cameras = stream.get("cameras")
         if isinstance(cameras, dict) and cameras and len(cameras) != stream.get("count"):
-            add_value((*at, "count"), stream.get("count"), f"{len(cameras)}, one a camera")
+            add_value((*at, "count"), stream.get("count"), f"{len(cameras)}, one per camera")
         for key, known, what in (
             ("loads", self.loads, "[loads.NAME]"),
             ("machines", self.types, "[machines.NAME]"),
@@ -131,13 +134,15 @@ class _Checks:
             for index, wanted in _texts(stream.get(key)):
                 self.look_up((*at, key, index), wanted, known, what)
             if key != "loads" and stream.get(key) == []:
-                add_value((*at, key), [], "a name or more; without it any will do")
+                add_value((*at, key), [], "at least one name; omit the key to allow any")
         place = stream.get("place")
         for key in ("max_latency", "min_bandwidth"):
             if key in stream and place is None:
                 add(at, f"{table} has {key} and no place: add the place of a [[links]] entry")
             elif key in stream and isinstance(place, str) and place not in self.places:
-                add_value((*at, "place"), place, f"a place that a [[links]] entry has, for {key}")
+                add_value(
+                    (*at, "place"), place, f"the place of a [[links]] entry, which {key} requires"
+                )
 
     def look_at_machine(
         self, at: KeyPath, machine: dict[str, Any], prices: Callable[[], PriceList]
@@ -146,7 +151,7 @@ class _Checks:
         table, capacity = f"[{dotted(at)}]", machine.get("capacity")
         self.look_at_amounts((*at, "capacity"), capacity)
         if isinstance(capacity, dict) and not any(amount != 0 for amount in capacity.values()):
-            words = "some of its amounts above 0" if capacity else "amounts"
+            words = "at least one amount above 0" if capacity else "amounts"
             expected = f"{words}, such as {{ cpu = 4, memory = 7.5 }}"
             add_value((*at, "capacity"), capacity, expected)
         if "capacity" not in machine and "price" not in machine:
@@ -161,7 +166,9 @@ class _Checks:
             for key in priced:
                 add((*at, key), f"{dotted((*at, key))}: an existing machine costs nothing")
             if "limit" not in machine:
-                add(at, f"{table} is existing and has no limit: add how many there are")
+                add(
+                    at, f"{table} is existing and has no limit: set limit to the number of machines"
+                )
         elif not priced:
             add(at, f"{table} has no price: add usd_per_hour, regions, price or existing = true")
         elif len(priced) > 1:
@@ -189,8 +196,8 @@ class _Checks:
                 if first != index:
                     self._mistakes.add(
                         at,
-                        f"{dotted(at)}: from {place!r} to {region!r} is links[{first}] already: "
-                        "expected one link between them",
+                        f"{dotted(at)}: the link from {place!r} to {region!r} is already defined "
+                        f"by links[{first}]: expected only one",
                     )
 
     def look_at_together(self) -> None:
@@ -200,7 +207,7 @@ class _Checks:
             names = self._streams_of(path, rule)
             paired = rule.get("each", "stream") == "stream"
             if isinstance(rule.get("streams"), list) and len(names) < (2 if paired else 1):
-                least = "two names or more" if paired else "a name or more"
+                least = "at least two names" if paired else "at least one name"
                 expected = f'{least}; each = "all" keeps one class together'
                 self._mistakes.add_value(path, names, expected)
             counts = [self.streams[name].get("count") for name in names if name in self.streams]
@@ -213,7 +220,7 @@ class _Checks:
                 )
             for at, name in enumerate(names):
                 if name in seen:
-                    expected = "each stream in one rule of together, once"
+                    expected = "each stream at most once in all together rules"
                     self._mistakes.add_value((*path, at), name, expected)
                 seen.add(name)
 
@@ -224,12 +231,15 @@ class _Checks:
             names = self._streams_of(path, rule)
             if isinstance(rule.get("streams"), list) and len(set(names)) < max(2, len(names)):
                 expected = (
-                    "two different names or more; at_most = 1 keeps one class's streams apart"
+                    "at least two different names; use at_most = 1 to separate the streams of "
+                    "one class"
                 )
                 self._mistakes.add_value(path, names, expected)
             bound = [together[name] for name in set(names) if name in together]
             if len(bound) != len(set(bound)):
-                self._mistakes.add_value(path, names, "none that must share a machine (together)")
+                self._mistakes.add_value(
+                    path, names, "streams that no together rule places on the same machine"
+                )
 
     def _streams_of(self, path: KeyPath, rule: dict[str, Any]) -> list[str]:
         names = _texts(rule.get("streams"))
@@ -245,7 +255,7 @@ def _named(document: dict[str, Any], table: str) -> dict[str, dict[str, Any]]:
 
 
 def _stated(entry: dict[str, Any]) -> dict[str, Any]:
-    """Returns *entry* without what is null: that counts as not stated, as where it is converted."""
+    """Returns *entry* without null values, which the conversion also treats as absent."""
     return {key: value for key, value in entry.items() if value is not None}
 
 
@@ -254,7 +264,7 @@ def _listed(value: object) -> list[tuple[int, Any]]:
 
 
 def _texts(value: object) -> list[tuple[int, str]]:
-    """Returns the texts in *value*, with their places, where it is a list."""
+    """Returns the strings in *value* with their indices, if it is a list."""
     return [(index, text) for index, text in _listed(value) if isinstance(text, str)]
 
 

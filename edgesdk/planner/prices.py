@@ -1,7 +1,7 @@
-"""Reads and writes the price list of rented machines, with its date and its source.
+"""Reads and writes the price list of cloud instances, including its date and source.
 
-A plan's input refers to an entry as ``ec2:us-west-2/c5.xlarge``. The list that comes with edgesdk
-is as old as it says; ``edgesdk plan --prices --refresh`` fetches a newer one.
+A plan file refers to an entry as ``ec2:us-west-2/c5.xlarge``. The bundled list is a dated snapshot;
+``edgesdk plan --prices --refresh`` downloads a newer one.
 """
 
 from __future__ import annotations
@@ -14,18 +14,17 @@ import msgspec
 from edgesdk.toml.structs import nearest, read_struct
 
 PRICE_FORM = 'CLOUD:REGION/TYPE, such as "ec2:us-east-1/c5.xlarge"'
-_GENERATED = "# Written by `edgesdk plan --prices --refresh`; prices in dollars an hour."
+_GENERATED = "# Written by `edgesdk plan --prices --refresh`; prices in dollars per hour."
 
-Words = Annotated[str, msgspec.Meta(min_length=1, max_length=256, description="a text")]
+Words = Annotated[str, msgspec.Meta(min_length=1, max_length=256, description="a string")]
 Capacity = Annotated[float, msgspec.Meta(ge=0, le=1e6, description="a number, 0 or more")]
 Dollars = Annotated[
-    float, msgspec.Meta(gt=0, le=1e6, description="dollars an hour, above 0, such as 0.17")
+    float, msgspec.Meta(gt=0, le=1e6, description="dollars per hour, above 0, such as 0.17")
 ]
 
 
 class PricedType(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Describes a type of machine: cores, GB (10^9 bytes), accelerators; dollars an hour by
-    region."""
+    """An instance type: cores, GB (10^9 bytes), accelerators, and dollars per hour by region."""
 
     cpu: Capacity
     memory: Capacity
@@ -50,26 +49,25 @@ class PriceList(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     types: dict[Words, dict[Words, PricedType]]
 
     def find(self, reference: str) -> Price:
-        """Returns the entry that *reference* names. Raises ValueError, which says what was
-        expected."""
+        """Returns the entry for *reference*. Raises ValueError with the expected form."""
         cloud, colon, rest = reference.partition(":")
         region, slash, name = rest.partition("/")
         if not (colon and slash and cloud and region and name):
             raise ValueError(PRICE_FORM)
         if cloud not in self.types:
-            raise ValueError(f"a cloud of the price list; {nearest(cloud, list(self.types))}")
+            raise ValueError(f"a cloud in the price list; {nearest(cloud, list(self.types))}")
         kinds = self.types[cloud]
         if name not in kinds:
-            raise ValueError(f"a type of the price list; {nearest(name, list(kinds))}")
+            raise ValueError(f"an instance type in the price list; {nearest(name, list(kinds))}")
         dollars = kinds[name].usd_per_hour.get(region)
         if dollars is None:
             known = ", ".join(sorted(kinds[name].usd_per_hour))
-            raise ValueError(f"a region that {name} has a price in: {known}")
+            raise ValueError(f"a region in which {name} has a price: {known}")
         return Price(reference, region, dollars, kinds[name].capacity(), self.source, self.date)
 
 
 class Price(msgspec.Struct, frozen=True):
-    """Describes what *reference* costs an hour, what the machine has, and the source."""
+    """The hourly price and capacity of *reference*, and the source of the price."""
 
     reference: str
     region: str
@@ -80,7 +78,7 @@ class Price(msgspec.Struct, frozen=True):
 
 
 class PricesDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk plan --prices --json`` prints: *types* by cloud and name."""
+    """The output of ``edgesdk plan --prices --json``: *types* by cloud and name."""
 
     schema: Literal[1] = 1
     command: Literal["plan-prices"] = "plan-prices"
@@ -100,7 +98,7 @@ def builtin_prices() -> PriceList:
 
 
 def read_prices(text: str, *, file: str) -> PriceList:
-    """Reads a price list in TOML. Raises ConfigError with every mistake."""
+    """Parses a TOML price list. Raises ConfigError with all errors."""
     return read_struct(text, PriceList, file=file)
 
 

@@ -1,8 +1,7 @@
-"""Defines what is to be planned: classes of equal streams, types of machines, and the rules between
-them.
+"""The planning problem: classes of identical streams, machine types and placement rules.
 
-All quantities are integers: needs and capacities in a resource's own unit (microcores, kB), money
-in micro-dollars an hour. A plan that holds in these units holds exactly.
+All quantities are integers, so a plan can be checked exactly. Requirements and capacities are in
+each resource's base unit (microcores, kB), and prices are in micro-dollars per hour.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from edgesdk.errors import UsageError
 
 PPM = 1_000_000
 Vector = tuple[int, ...]
-"""One amount a resource, in the order of ``Problem.resources``."""
+"""One amount per resource, in the order of ``Problem.resources``."""
 
 MOST_UNITS = 1 << 42
-"""The most of one thing that a machine has or a stream needs: a million such fit 64 bits."""
+"""The largest capacity or requirement. A sum of a million such amounts fits in 64 bits."""
 
 _MOST_COUNT = 1 << 50
 _MOST_TOTAL = 1 << 62
@@ -29,10 +28,10 @@ _MOST_TOTAL = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """Describes one thing that machines have and streams need.
+    """A resource that machines provide and streams require.
 
-    *scale* units make one *unit* for people (1e6 microcores are a core). The packing target does
-    not apply to a *whole* resource, such as the number of models a chip holds.
+    *scale* base units make one display *unit* (1e6 microcores are one core). The utilisation target
+    does not apply to a *whole* resource, such as the number of models that an accelerator holds.
     """
 
     name: str
@@ -41,7 +40,7 @@ class Resource:
     whole: bool = False
 
     def shown(self, amount: int) -> str:
-        """Formats *amount* for people: ``198.1 cores``."""
+        """Formats *amount* for display, such as ``198.1 cores``."""
         value = amount / self.scale
         shown = f"{value:,.0f}" if abs(value) >= 1e6 else f"{value:,.6g}"
         return f"{shown} {self.unit or self.name}"
@@ -54,18 +53,18 @@ STANDARD = {
     "network": Resource("network", "Mb/s", 1_000),
     "residents": Resource("residents", "models", 1, whole=True),
 }
-"""Resources that need no table of their own, and the steps in which they are counted."""
+"""The built-in resources, which need no table in a plan file, and their base units."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamClass:
-    """Describes *count* streams with equal needs, which are interchangeable.
+    """A class of *count* interchangeable streams with identical requirements.
 
-    *needs* is one stream's; *needs_on* has those on machines of another device class, by
-    ``MachineType.device``. *machines* are the names of the types it may be placed on (None: all).
-    *loads* names what it shares with its neighbours, each counted once a machine
-    (``Problem.loads``). *at_most* of its streams may be on one machine. *evidence* and *source* say
-    where its needs are from, *location* what its place rules out; they change nothing.
+    *needs* is the requirement of one stream, and *needs_on* overrides it by ``MachineType.device``.
+    *machines* names the allowed machine types (None: all). *loads* names the entries of
+    ``Problem.loads`` that it shares with other streams, each counted once per machine. *at_most*
+    limits its streams per machine. *evidence* and *source* document the origin of the requirements,
+    and *location* explains what its location excludes. These three do not affect the plan.
     """
 
     name: str
@@ -85,10 +84,11 @@ class StreamClass:
 
 @dataclass(frozen=True, slots=True)
 class MachineType:
-    """Describes machines of one kind: rented at *microusd* an hour, or there already (0).
+    """A machine type that costs *microusd* per hour (0 for existing machines).
 
-    *capacity* is the whole machine's; a plan uses the target's share of it. *limit* machines may
-    be used at most (None: any number). *price_source* and *price_date* say where the price is from.
+    *capacity* is that of the whole machine; a plan uses only the target fraction. *limit* is the
+    maximum number of machines (None: unlimited). *price_source* and *price_date* document the
+    price.
     """
 
     name: str
@@ -103,10 +103,10 @@ class MachineType:
 
 @dataclass(frozen=True, slots=True)
 class Together:
-    """Names classes whose streams must share a machine.
+    """An affinity rule: classes whose streams must share a machine.
 
-    ``each="stream"`` pairs them one by one (their counts are equal): the i-th stream of each is on
-    one machine. ``each="all"`` puts all of their streams on one machine.
+    ``each="stream"`` places the i-th stream of each class on the same machine, and requires equal
+    counts. ``each="all"`` places all of their streams on one machine.
     """
 
     classes: tuple[str, ...]
@@ -115,12 +115,14 @@ class Together:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Holds streams, machines, and the rules between them.
+    """The streams, machine types and placement rules to plan for.
 
-    Machines are filled to *target_ppm* millionths of their capacity; over *overload_ppm* a machine
-    counts as overloaded. *loads* are the needs of what neighbours share (a resident model). Of
-    each set in *apart* no two classes share a machine. *relief* is deprecated and without effect:
-    the lower bound holds for the needs as stated. Raises UsageError where it contradicts itself.
+    Machines are filled to *target_ppm* millionths of their capacity, and count as overloaded above
+    *overload_ppm*. *loads* holds the requirements that streams on a machine share, such as a loaded
+    model. No two classes of a set in *apart* share a machine. *relief* is deprecated and has no
+    effect: the lower bound holds for the requirements as stated.
+
+    Raises UsageError if the problem is inconsistent.
     """
 
     resources: tuple[Resource, ...]
@@ -140,14 +142,14 @@ class Problem:
         _once("class", [c.name for c in self.classes])
         _once("machine type", [m.name for m in self.machines])
         if not self.resources:
-            raise UsageError("a problem without resources: expected at least one")
+            raise UsageError("the problem has no resources: expected at least one")
         if not 0 < self.target_ppm <= PPM:
             raise UsageError(f"target_ppm {self.target_ppm}: expected 1 to {PPM}")
         self._check_amounts()
         self._check_rules()
 
     def room(self, machine: MachineType) -> Vector:
-        """Returns what a plan may use of one machine, each resource rounded down to whole units."""
+        """Returns the usable capacity of one machine, rounded down to whole units per resource."""
         return tuple(
             amount if resource.whole else amount * self.target_ppm // PPM
             for amount, resource in zip(machine.capacity, self.resources, strict=True)
@@ -157,7 +159,7 @@ class Problem:
         return sum(c.count for c in self.classes)
 
     def used(self, machine: Machine) -> list[int]:
-        """Returns what the streams of *machine* need, one amount a resource, shared loads once."""
+        """Returns the use of each resource on *machine*, counting shared loads once."""
         kind = next(m for m in self.machines if m.name == machine.type)
         streams = [(c, machine.streams[c.name]) for c in self.classes if c.name in machine.streams]
         vectors = [(c.needs_at(kind), count) for c, count in streams]
@@ -167,7 +169,7 @@ class Problem:
         return [sum(v[r] * count for v, count in vectors) for r in range(len(self.resources))]
 
     def price_step(self) -> int:
-        """Returns the greatest amount of micro-dollars of which every plan's cost is a multiple."""
+        """Returns the greatest common divisor of all possible plan costs, in micro-dollars."""
         return math.gcd(*(m.microusd for m in self.machines)) or 1
 
     def _check_amounts(self) -> None:
@@ -178,7 +180,9 @@ class Problem:
         vectors += [(f"load {name}", v) for name, v in self.loads.items()]
         for what, vector in vectors:
             if len(vector) != width:
-                raise UsageError(f"{what}: {len(vector)} amounts: expected {width}, one a resource")
+                raise UsageError(
+                    f"{what}: {len(vector)} amounts: expected {width}, one per resource"
+                )
             for amount, resource in zip(vector, self.resources, strict=True):
                 _within(f"{what}: {resource.name}", amount, 0, MOST_UNITS)
         for c in self.classes:
@@ -189,8 +193,9 @@ class Problem:
             for amount, resource in zip(c.needs, self.resources, strict=True):
                 if amount * c.count > _MOST_TOTAL // len(self.classes):
                     raise UsageError(
-                        f"class {c.name}: {c.count} streams need {resource.shown(amount * c.count)}"
-                        f" of {resource.name}: more than can be counted exactly; expected less"
+                        f"class {c.name}: {c.count} streams need "
+                        f"{resource.shown(amount * c.count)} of {resource.name}: too much to "
+                        "represent exactly; reduce the count or the requirement"
                     )
         for m in self.machines:
             _within(f"machine type {m.name}: price", m.microusd, 0, _MOST_COUNT)
@@ -210,7 +215,7 @@ class Problem:
             if rule.each == "stream" and len(counts) > 1:
                 raise UsageError(
                     f"together {', '.join(rule.classes)}: counts {sorted(counts)}: expected equal "
-                    "ones, since their streams are paired"
+                    "counts, since their streams are paired"
                 )
             for names in self.apart:
                 both = sorted(set(names) & set(rule.classes))
@@ -229,13 +234,13 @@ def _within(what: str, value: int, least: int, most: int) -> None:
 def _once(what: str, names: Sequence[str]) -> None:
     for name, times in Counter(names).items():
         if times > 1:
-            raise UsageError(f"{what} {name} is there twice: expected each name once")
+            raise UsageError(f"{what} {name} is defined twice: expected each name once")
 
 
 def _known(what: str, names: Iterable[str], known: Iterable[str], where: str) -> None:
     for name in names:
         if name not in known:
-            raise UsageError(f"{where}: no {what} is named {name!r}; there are {', '.join(known)}")
+            raise UsageError(f"{where}: no {what} is named {name!r}; available: {', '.join(known)}")
 
 
 Status = Literal["optimal", "feasible"]
@@ -243,10 +248,9 @@ Status = Literal["optimal", "feasible"]
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """Describes one machine: *type* is a ``MachineType.name``, *streams* how many of each class it
-    holds.
+    """A machine in a plan. *type* is a ``MachineType.name``; *streams* counts streams by class.
 
-    Equal machines may share one *streams* mapping; it is immutable by convention.
+    Identical machines may share one *streams* mapping, so do not modify it.
     """
 
     id: str
@@ -256,10 +260,10 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Describes where every stream runs, what that costs, and the proven lower bound on the cost.
+    """An assignment of all streams to machines, with its cost and a proven lower bound.
 
-    *status* is "optimal" only where *bound_microusd*, a proven lower bound, equals *microusd*.
-    *seconds* is what the search took by the caller's clock, *method* what found the plan.
+    *status* is "optimal" only if the lower bound *bound_microusd* equals *microusd*. *seconds* is
+    the search time on the caller's clock, and *method* names the algorithm that found the plan.
     """
 
     machines: tuple[Machine, ...]
@@ -279,15 +283,15 @@ class Plan:
 
     @property
     def gap(self) -> float:
-        """Returns how far the plan's cost may be above the cheapest, as a share of it."""
+        """The maximum distance from the optimal cost, as a fraction of this plan's cost."""
         return (self.microusd - self.bound_microusd) / self.microusd if self.microusd else 0.0
 
     def instances(self) -> dict[str, int]:
-        """Returns how many machines of each type the plan has."""
+        """Returns the number of machines of each type."""
         return dict(Counter(machine.type for machine in self.machines))
 
     def bounded(self, bound_microusd: int) -> Plan:
-        """Returns the same plan with a lower bound that was proven since."""
+        """Returns a copy of the plan with an improved lower bound."""
         bound = max(self.bound_microusd, min(bound_microusd, self.microusd))
         status: Status = "optimal" if bound == self.microusd else "feasible"
         return replace(self, bound_microusd=bound, status=status)
@@ -301,7 +305,7 @@ def make_plan(
     seconds: float = 0.0,
     method: str = "",
 ) -> Plan:
-    """Makes a plan of *machines* and sums up its cost."""
+    """Builds a plan from *machines* and computes its cost."""
     kept = tuple(machines)
     prices = {m.name: m.microusd for m in problem.machines}
     cost = sum(prices[machine.type] for machine in kept)

@@ -1,7 +1,7 @@
-"""Changes a plan with few moves: after a loss of machines, and when needs have changed.
+"""Updates a plan with few migrations after machines are lost or requirements change.
 
-Streams stay where they are unless they must move, or moving them saves money within the churn that
-is allowed. Machines keep their ids; new ones get new ids.
+A stream moves only if it has to, or if moving it saves money within the allowed churn. Existing
+machines keep their ids, and new machines get new ids.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from edgesdk.planner.verifier import verify
 
 Ints = NDArray[np.int64]
 
-_SHARES = (0.9, 0.5, 0.2, 0.7)  # of the churn, spent on dissolving machines
-_NEAR = 0.003  # to a fresh plan's cost is near enough
-_RESTORING = 0.1  # of the time
+_SHARES = (0.9, 0.5, 0.2, 0.7)  # fractions of the churn spent on draining machines
+_NEAR = 0.003  # this close to a fresh plan's cost is good enough
+_RESTORING = 0.1  # fraction of the time limit
 _REST_SECONDS = 1.0
-_QUICKLY = 40  # kinds: of more, every order and rule takes more than the 50 ms there are
+_QUICKLY = 40  # Above this number of kinds, trying every order and rule exceeds the 50 ms budget.
 
 
 def repair(problem: Problem, plan: Plan, lost: Collection[str]) -> Plan:
-    """Returns *plan* without the machines whose ids are in *lost*: only their streams move.
+    """Returns *plan* without the machines whose ids are in *lost*. Only their streams move.
 
-    They go into the room that is left, tightest first, then onto new machines. A lost machine that
-    cost nothing does not come back; a rented type can be rented again. Raises PlanError where the
-    streams find no place, UsageError for an id that the plan does not have.
+    The streams go to the remaining free capacity by best fit, and then to new machines. A lost
+    existing (free) machine is not replaced; a cloud type can be launched again. Raises PlanError if
+    the streams cannot be placed, and UsageError for an id that is not in the plan.
     """
     ids = {machine.id for machine in plan.machines}
     if unknown := sorted(set(lost) - ids):
@@ -52,7 +52,7 @@ def repair(problem: Problem, plan: Plan, lost: Collection[str]) -> Plan:
 
 @dataclass(frozen=True, slots=True)
 class TradeOff:
-    """Describes a possible plan: how many streams move for it, and what it costs."""
+    """A candidate plan: the number of streams that it migrates, and its cost."""
 
     moved: int
     microusd: int
@@ -60,10 +60,10 @@ class TradeOff:
 
 @dataclass(frozen=True, slots=True)
 class Replan:
-    """Holds the new *plan*, which moves *moved* of the streams that ran before; *fresh* is a plan
-    from nothing.
+    """The result of :func:`replan`: the new *plan*, which migrates *moved* running streams.
 
-    *trade_off* has the plans between, by streams moved: what more churn would save.
+    *fresh* is a plan computed from scratch. *trade_off* lists intermediate plans by the number of
+    migrations, showing what more churn would save.
     """
 
     plan: Plan
@@ -75,10 +75,11 @@ class Replan:
 def replan(
     problem: Problem, plan: Plan, *, clock: Clock, seconds: float = 10.0, churn: float = 0.1
 ) -> Replan:
-    """Makes a plan for *problem*, whose needs or counts differ from those *plan* was made for.
+    """Updates *plan* for *problem*, whose requirements or stream counts have changed.
 
-    Of the streams that ran before at most the share *churn* moves, unless more must. Classes are
-    matched by name; arrivals and departures are not moves. Raises as ``solve`` does.
+    At most the fraction *churn* of the running streams is migrated, unless more have to be. Classes
+    are matched by name, and added or removed streams do not count as migrations. Raises the same
+    errors as ``solve``.
     """
     end = clock() + seconds
     fresh = solve(problem, clock=clock, seconds=seconds / 2)
@@ -108,7 +109,8 @@ def replan(
         )
         if number and (enough or clock() > end):
             break
-        with contextlib.suppress(PlanError):  # what is left over finds no place beside what stays
+        # The remainder may not fit beside the streams that stay.
+        with contextlib.suppress(PlanError):
             add(attempt())
     least = min(t.moved for t, _ in found)
     change, machines = min(
@@ -140,12 +142,12 @@ def _exchanged(
             patterns[as_pattern(kind, counts)] += 1
     packed = exchange(fleet.items, mix, Packed(patterns, over, 0, ""), expired)
     if packed is None:
-        raise PlanError("no exchanges lead there")
+        raise PlanError("no sequence of exchanges reaches a valid plan")
     return fleet.items.machines(packed.patterns)
 
 
 def _kept(problem: Problem, plan: Plan, budget: int, *, clock: Clock) -> list[Machine]:
-    """Returns *plan* made to hold for *problem*, after dissolving machines of *budget* streams."""
+    """Adapts *plan* to *problem*, after draining machines with up to *budget* streams in total."""
     fleet = _Fleet(problem, _carried(problem, plan.machines))
     fleet.depart()
     fleet.dissolve(budget - fleet.evict())
@@ -189,11 +191,11 @@ class _Fleet(OpenMachines):
         return found
 
     def missing(self) -> dict[str, int]:
-        """Returns the streams that are on no machine, by class."""
+        """Returns the unplaced streams by class."""
         return self._named(self._waiting())
 
     def place(self) -> None:
-        """Puts what is missing where it fits: the largest first, each into the tightest room."""
+        """Places the unplaced streams by best fit, largest first."""
         waiting = self._waiting()
         scale = np.maximum(1, self.left[: self.size].max(axis=0, initial=0))
         order = np.argsort(-(self.items.need[0] / scale).max(axis=1), kind="stable")
@@ -211,7 +213,7 @@ class _Fleet(OpenMachines):
                 waiting[item] -= placed
 
     def depart(self) -> None:
-        """Takes streams that are gone off the machines that are used least."""
+        """Removes departed streams from the least used machines."""
         over = np.maximum(0, -self._waiting())
         for row in np.argsort(-self.left[: self.size].sum(axis=1)) if over.any() else ():
             taken = np.minimum(self.counts[row], over)
@@ -220,8 +222,7 @@ class _Fleet(OpenMachines):
             self.recount(row)
 
     def evict(self) -> int:
-        """Takes off machines that hold too much the fewest streams that make them fit; returns how
-        many."""
+        """Removes the fewest streams that make overfull machines fit; returns their number."""
         evicted = 0
         for row in np.flatnonzero((self.left[: self.size] < 0).any(axis=1)).tolist():
             need, room = self.items.need[self.kind[row]], self.items.room[self.kind[row]]
@@ -235,8 +236,7 @@ class _Fleet(OpenMachines):
         return evicted
 
     def dissolve(self, budget: int) -> None:
-        """Empties machines, *budget* streams at most: those first that cost most for what they
-        hold."""
+        """Drains machines, worst cost per load first, moving at most *budget* streams."""
         if budget <= 0 or not self.size:
             return
         kinds = self.kind[: self.size]
@@ -244,7 +244,7 @@ class _Fleet(OpenMachines):
         used = rooms - self.left[: self.size]
         streams = np.array([sum(bundle.values()) for bundle in self._bundles], np.int64)
         sizes = np.maximum(1, self.counts[: self.size] @ streams)
-        # A unit of a resource is worth what it costs on the type that is cheapest for all streams.
+        # Value a unit of each resource at its price on the type that is cheapest for all streams.
         room = np.maximum(1, self.items.room)
         cheapest = np.argmin(self.items.price * (used.sum(axis=0) / room).max(axis=1))
         worth = self.items.price[cheapest] / room[cheapest] / room.shape[1]
@@ -254,7 +254,7 @@ class _Fleet(OpenMachines):
                 self.counts[row] = self.left[row] = self.times[row] = 0
 
     def _waiting(self) -> Ints:
-        """Returns how many of each kind of item are on no machine; below zero, too many are."""
+        """Returns the number of unplaced items of each kind. Negative means too many are placed."""
         waiting: Ints = self.items.demand - self.counts[: self.size].sum(axis=0)
         return waiting
 
@@ -274,8 +274,10 @@ def _rented(
     ids: set[str],
     clock: Clock | None = None,
 ) -> list[Machine]:
-    """Returns new machines for *counts* streams of each class, with ids that are not in *ids*;
-    searched for with a *clock*."""
+    """Returns new machines for *counts* streams of each class, with ids that are not in *ids*.
+
+    With a *clock*, the machines are found by a search.
+    """
     if not counts:
         return []
     classes = tuple(replace(c, count=counts[c.name]) for c in problem.classes if c.name in counts)
@@ -295,23 +297,25 @@ def _rented(
     packed = best_first_fit(items, quick=items.kinds > _QUICKLY)
     if not packed.whole:
         left = "; ".join(unplaced(items, packed.left))
-        raise PlanError(f"the streams that lost their machines find no others: {left}")
+        raise PlanError(f"no capacity for the streams of the lost machines: {left}")
     return renamed(items.machines(packed.patterns), ids)
 
 
 def _finished(problem: Problem, machines: list[Machine], method: str) -> Plan:
     plan = make_plan(problem, machines, method=method)
     if faults := verify(problem, plan):
-        raise PlanError(f"a plan that breaks rules was made, a bug: {'; '.join(faults)}")
+        raise PlanError(
+            f"the new plan violates its constraints (a bug in edgesdk): {'; '.join(faults)}"
+        )
     return plan
 
 
 def _carried(problem: Problem, machines: Iterable[Machine]) -> list[Machine]:
-    """Returns *machines* with those streams that may stay; the others have to be placed anew.
+    """Returns *machines* with only the streams that may stay. The others must be placed again.
 
-    Left out is what *problem* does not know, forbids there, wants apart, or wants together with
-    what is elsewhere; and the machines that hold least where there may not be so many any more.
-    Whether a machine is too full is not looked at.
+    A stream is removed if *problem* no longer has it, does not allow it there, or has an affinity
+    or anti-affinity rule that it violates. If a type exceeds its limit, its least loaded machines
+    are removed. Capacity is not checked.
     """
     left = {m.name: np.inf if m.limit is None else m.limit for m in problem.machines}
     kept: list[Machine] = []
@@ -344,12 +348,12 @@ def _lawful(problem: Problem, kind: str, streams: dict[str, int]) -> dict[str, i
     return streams
 
 
-_MOST_WORK = 3 * 10**8  # pairs of machines times classes; beyond, names stay as they are
-_MOST_SWAPS = 150  # ways that are tried to make room for one stream
+_MOST_WORK = 3 * 10**8  # machine pairs times classes; above this, ids are not matched
+_MOST_SWAPS = 150  # attempts to make room for one stream
 
 
 def moved_streams(before: Iterable[Machine], after: Iterable[Machine]) -> int:
-    """Counts the streams of *before* that are on another machine, by id, in *after*."""
+    """Counts the streams of *before* that are on a machine with a different id in *after*."""
     old = {m.id: m.streams for m in before}
     was: Counter[str] = Counter()
     for streams in old.values():
@@ -365,9 +369,9 @@ def moved_streams(before: Iterable[Machine], after: Iterable[Machine]) -> int:
 
 
 def matched(before: Sequence[Machine], after: Sequence[Machine]) -> list[Machine]:
-    """Renames the machines of *after* to ids of *before*, as :func:`partners` says.
+    """Renames the machines of *after* to the ids of their :func:`partners` in *before*.
 
-    What has no partner gets an id that neither has.
+    A machine without a partner gets an id that neither plan uses.
     """
     names = partners(before, after)
     alone = [m for m in after if m.id not in names]
@@ -376,9 +380,10 @@ def matched(before: Sequence[Machine], after: Sequence[Machine]) -> list[Machine
 
 
 def partners(before: Sequence[Machine], after: Sequence[Machine]) -> dict[str, str]:
-    """Finds for the ids of *after* those of *before*, each of its type, so that most streams stay.
+    """Matches machines of *after* to machines of the same type in *before*, minimizing moves.
 
-    The pairs that share most are matched first. Few have no partner where *before* suffices.
+    The pairs that share the most streams are matched first. Few remain unmatched if *before* has
+    enough machines.
     """
     found: dict[str, str] = {}
     for kind in dict.fromkeys(m.type for m in after):
@@ -431,11 +436,11 @@ def restored(
     after: Sequence[Machine],
     expired: Callable[[], bool],
 ) -> list[Machine]:
-    """Returns *after* with streams put back to where they are in *before*, by id, as far as that
-    goes: where there is room, or where one or two newcomers may change places with them.
+    """Returns *after* with as many streams as possible moved back to their machine in *before*.
 
-    As it was where there are rules that this does not know: loads, apart, together, at_most, needs
-    by device.
+    A stream moves back if there is capacity, or if it can swap with one or two newly placed
+    streams. *after* is returned unchanged if the problem has unsupported rules: loads, apart,
+    together, at_most, or per-device requirements.
     """
     ruled = problem.loads or problem.apart or problem.together
     if ruled or any(c.at_most is not None or c.needs_on for c in problem.classes):
@@ -451,11 +456,11 @@ def restored(
     allowed = np.array([may[m.type] for m in after], bool)
 
     def bring_home(row: int, item: int) -> bool:
-        """Puts one stream of *item* back on machine *row*, if any way is found."""
+        """Moves one stream of *item* back to machine *row*, if possible."""
         short = need[item] - left[row]
         guests = np.flatnonzero(now[row] > was[row])
         for other in np.flatnonzero(now[:, item] > was[:, item]):
-            # Guests that have their home on the other machine go first.
+            # Prefer streams that were originally on the other machine.
             open_to = guests[allowed[other, guests]]
             homeward = was[other, open_to] > now[other, open_to]
             few = open_to[np.argsort(~homeward, kind="stable")].tolist()

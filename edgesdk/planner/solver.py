@@ -1,7 +1,7 @@
-"""Searches for the cheapest plan: first fit, cosine fit, then columns and mixes of machines.
+"""Searches for the cheapest plan: first fit, cosine fit, column generation and machine mixes.
 
-Any-time: whatever is found is told through *progress* at once, cheaper and cheaper, each with the
-bound that is proven by then. Time comes in through *clock*; HiGHS is given what is left of it.
+This is an anytime algorithm: cheaper plans are reported through *progress* as they are found, each
+with the lower bound proven so far. Time comes from *clock*, and HiGHS gets the remaining time.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from edgesdk.planner.verifier import verify
 
 Clock = Callable[[], float]
 
-_TELLING = 0.25  # of the time so far
-_TRIALS = 30  # of first fit where machines are scarce, however little time there is
-_MOST_MACHINES = 1_000_000  # each is listed
-_MANY_KINDS = 1200  # beyond, a master with a row a kind is no use
-_CHOOSE_FIRST = 20  # with more kinds a choice of columns finds more than a mix's packing
-_MOST_UNRESOLVED = 6  # mixes that neither hold all streams nor are proven not to
+_TELLING = 0.25  # the maximum fraction of the elapsed time spent on progress reports
+_TRIALS = 30  # minimum first-fit trials when machines are scarce, regardless of the time limit
+_MOST_MACHINES = 1_000_000  # a plan lists every machine
+_MANY_KINDS = 1200  # above this, a master problem with one row per kind is too slow
+_CHOOSE_FIRST = 20  # above this number of kinds, choosing columns beats packing a mix
+_MOST_UNRESOLVED = 6  # mixes that were neither packed nor proven infeasible
 
 
 def solve(
@@ -45,13 +45,14 @@ def solve(
     progress: Callable[[Plan], None] | None = None,
     seed: int = 1,
 ) -> Plan:
-    """Returns the cheapest plan found within about *seconds* of *clock*, verified.
+    """Returns the cheapest verified plan found within about *seconds* on *clock*.
 
-    It ends earlier where the plan is proven to be within *gap* (a share of its cost) of the
-    cheapest, and where it gets no better. *progress* is called with better plans as they come, the
-    first of them always, and takes a quarter of the time at most. Raises PlanInfeasible where no
-    plan exists, with what is short; PlanError where none was found, UsageError where a plan would
-    list more than a million machines. *seed* is deprecated and without effect.
+    The search ends early if the plan is proven to be within *gap* (a fraction of its cost) of the
+    optimum, or if it stops improving. *progress* is called with the first plan and then with better
+    ones, using at most a quarter of the time. *seed* is deprecated and has no effect.
+
+    Raises PlanInfeasible, naming the shortage, if no plan exists. Raises PlanError if none was
+    found in time, and UsageError if a plan would have more than a million machines.
     """
     if seed != 1:
         deprecated.warn("solve(seed=)")
@@ -84,20 +85,20 @@ class _Search:
         least, name = least_machines(items)
         if least > _MOST_MACHINES:
             raise UsageError(
-                f"class {name}: its streams alone need {least:,} machines: expected a plan of "
-                f"{_MOST_MACHINES:,} at most; lower its count, or plan for larger machines"
+                f"class {name}: its streams alone need {least:,} machines: expected a plan of at "
+                f"most {_MOST_MACHINES:,}; lower its count, or plan for larger machines"
             )
         for cut in self._cuts:
             self._raise_bound(cut_bound(items, cut))
         self._offer(best_first_fit(items, quick=True))
         if items.kinds <= _MANY_KINDS and not self._proven():
-            self._offer(best_first_fit(items))  # however little time there is
+            self._offer(best_first_fit(items))  # regardless of the time limit
         if self._best is None:
-            assert self._partial is not None  # first fit leaves one or the other
+            assert self._partial is not None  # first fit yields a full or a partial plan
             trials = _TRIALS if items.kinds <= _MANY_KINDS else 1
             expired = self._after(self._left() / 4)
             self._offer(squeaky_wheel_fit(items, self._partial, expired, trials=90, atleast=trials))
-        with contextlib.suppress(ImportError):  # without HiGHS first fit is what there is
+        with contextlib.suppress(ImportError):  # without HiGHS, only first fit is available
             self._improve()
         return self._plan()
 
@@ -129,7 +130,7 @@ class _Search:
             self._offer(columns.choose(self._left() / 4, start))
 
     def _try_mixes(self, columns: Columns) -> None:
-        """Mixes of machines from the cheapest up: packed, or cut off as proven not to do."""
+        """Tries machine mixes, cheapest first. Each is packed, or excluded if proven infeasible."""
         items = self._items
         unresolved, over = 0, 0.0
         while not self._done() and unresolved < _MOST_UNRESOLVED:
@@ -184,8 +185,8 @@ class _Search:
         if min(bound, most) == math.inf:
             words = self._left_over()
             raise PlanInfeasible(
-                "no plan exists: the machines' limits do not hold all streams, however they are "
-                f"split. In the best attempt {'; '.join(words)}",
+                "no plan exists: the streams do not fit within the machine limits in any "
+                f"assignment. In the best attempt {'; '.join(words)}",
                 shortages=tuple(words),
             )
         whole = most if bound > most else round_up(bound, self._problem.price_step())
@@ -203,8 +204,11 @@ class _Search:
             self._tell()
 
     def _tell(self) -> None:
-        """Progress, where it does not take more than its share of the time: to list and verify the
-        machines of a million streams takes as long as to find better ones."""
+        """Reports progress within its time budget.
+
+        Listing and verifying the machines for a million streams takes as long as improving the
+        plan.
+        """
         now = self._clock()
         if self._progress is None or self._telling > _TELLING * (now - self._start):
             return
@@ -214,8 +218,8 @@ class _Search:
     def _plan(self) -> Plan:
         if self._best is None:
             raise PlanError(
-                "no plan was found in the time given, nor proven that none exists. In the best "
-                f"attempt {'; '.join(self._left_over())}"
+                "no plan was found within the time limit, but one may exist. In the best attempt "
+                f"{'; '.join(self._left_over())}"
             )
         plan = make_plan(
             self._problem,
@@ -225,7 +229,9 @@ class _Search:
             method=self._best.method,
         )
         if faults := verify(self._problem, plan):
-            raise PlanError(f"a plan that breaks rules was found, a bug: {'; '.join(faults)}")
+            raise PlanError(
+                f"the plan violates its constraints (a bug in edgesdk): {'; '.join(faults)}"
+            )
         return plan
 
     def _left_over(self) -> list[str]:

@@ -1,7 +1,7 @@
-"""Checks a plan against every rule, in integer units; shares no code with the solver.
+"""Checks a plan against every constraint, in integer units.
 
-Shares no code with the search, on purpose: plain loops over Python's integers, which cannot
-overflow, from the problem as it was given.
+It deliberately shares no code with the search. It uses plain loops over Python integers, which
+cannot overflow, and works on the original problem.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ _MOST_FAULTS = 20
 
 
 def verify(problem: Problem, plan: Plan) -> list[str]:
-    """Lists what is wrong with *plan*, in words; empty if it is valid. At most 20 faults are
-    listed."""
+    """Returns up to 20 descriptions of violations in *plan*, or an empty list if it is valid."""
     classes = {c.name: c for c in problem.classes}
     types = {m.name: m for m in problem.machines}
     faults: list[str] = []
@@ -23,10 +22,10 @@ def verify(problem: Problem, plan: Plan) -> list[str]:
     used = dict.fromkeys(types, 0)
     cost = 0
     seen: set[str] = set()
-    checked: dict[tuple[str, int], list[str]] = {}  # equal machines share one mapping
+    checked: dict[tuple[str, int], list[str]] = {}  # identical machines share one mapping
     for machine in plan.machines:
         if machine.id in seen:
-            faults.append(f"machine {machine.id} is there twice")
+            faults.append(f"machine {machine.id} is listed twice")
         seen.add(machine.id)
         kind = types.get(machine.type)
         if kind is None:
@@ -43,17 +42,21 @@ def verify(problem: Problem, plan: Plan) -> list[str]:
                 placed[name] += count
     for name, c in classes.items():
         if placed[name] != c.count:
-            faults.append(f"class {name}: {placed[name]} streams are placed of {c.count}")
+            faults.append(f"class {name}: {placed[name]} of {c.count} streams are placed")
     for name, kind in types.items():
         if kind.limit is not None and used[name] > kind.limit:
-            faults.append(f"machine type {name}: {used[name]} are used of at most {kind.limit}")
+            faults.append(
+                f"machine type {name}: {used[name]} are used, but the limit is {kind.limit}"
+            )
     faults += _apart_pairs(problem, plan)
     if cost != plan.microusd:
-        faults.append(f"the plan says {plan.microusd} micro-dollars and costs {cost}")
+        faults.append(
+            f"the plan states {plan.microusd} micro-dollars, but its machines cost {cost}"
+        )
     if plan.bound_microusd > plan.microusd:
-        faults.append(f"the bound {plan.bound_microusd} is over the cost {plan.microusd}")
+        faults.append(f"the bound {plan.bound_microusd} exceeds the cost {plan.microusd}")
     if plan.status == "optimal" and plan.bound_microusd != plan.microusd:
-        faults.append("the plan says optimal, and its bound is lower than its cost")
+        faults.append("the plan is marked optimal, but its bound is lower than its cost")
     return faults[:_MOST_FAULTS]
 
 
@@ -71,7 +74,7 @@ def _faults_of(
         if count < 1:
             faults.append(f"{count} streams of {name}: expected 1 or more")
         if c.machines is not None and kind.name not in c.machines:
-            faults.append(f"{name} may not be on a {kind.name}")
+            faults.append(f"{name} is not allowed on type {kind.name}")
         if c.at_most is not None and count > c.at_most:
             faults.append(f"{count} streams of {name}: at most {c.at_most} may share a machine")
         needs = c.needs_on.get(kind.device, c.needs)
@@ -87,12 +90,12 @@ def _faults_of(
         if not resource.whole:
             room = room * problem.target_ppm // 1_000_000
         if used[r] > room:
-            faults.append(f"{resource.name}: {used[r]} units are used of {room}")
+            faults.append(f"{resource.name}: {used[r]} of {room} units are used")
     return faults
 
 
 def _apart_pairs(problem: Problem, plan: Plan) -> list[str]:
-    """Faults against *apart* and *together*."""
+    """Finds violations of the *apart* and *together* rules."""
     faults = []
     for machine in plan.machines if problem.apart else ():
         for names in problem.apart:

@@ -1,7 +1,6 @@
-"""Answers what a fleet would cost with other frame rates, caps or sizes, less goodput, or a better
-machine.
+"""What-if analysis: fleet cost for other frame rates, targets, sizes, goodput or hardware.
 
-Everything is answered by planning again, so each figure is a plan's, verified, with its bound.
+Each variation is planned again, so every figure comes from a verified plan with a lower bound.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ Dollars = Annotated[float, msgspec.Meta(ge=0)]
 
 
 class CostPoint(msgspec.Struct, frozen=True):
-    """Holds the fleet's cost an hour at *x* (a factor, a cap, a goodput).
+    """The fleet's hourly cost at *x*, which is a factor, a utilisation target or a goodput.
 
-    Where there is no plan, the dollars are None and *why* says the reason. *left_out* counts the
-    streams of each class that the cheapest fleet for a goodput does not serve.
+    If there is no plan, the costs are None and *why* gives the reason. *left_out* counts, by class,
+    the streams that the cheapest fleet for a goodput does not serve.
     """
 
     x: float
@@ -46,11 +45,10 @@ class CostPoint(msgspec.Struct, frozen=True):
 
 
 class Upgrade(msgspec.Struct, frozen=True):
-    """Describes what the fleet costs with one machine of *type* of twice the capacity, and what
-    that saves.
+    """The fleet's cost and saving if one machine of *type* had twice the capacity.
 
-    *usd_per_hour* is None where there is no plan even then, *saves_usd_per_hour* where there is
-    none without it.
+    *usd_per_hour* is None if there is no plan even with the upgrade, and *saves_usd_per_hour* is
+    None if there is no plan without it.
     """
 
     type: str
@@ -59,9 +57,10 @@ class Upgrade(msgspec.Struct, frozen=True):
 
 
 class WhatIfDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the cost against a factor on all frame rates, the share that machines are filled to, a
-    factor on the number of streams, and the sufficient goodput; what to upgrade first. *plots*:
-    files."""
+    """Cost against frame rate, target utilisation, stream count and goodput, and the best upgrades.
+
+    *plots* lists the plot files.
+    """
 
     schema: Literal[1] = 1
     command: Literal["plan-what-if"] = "plan-what-if"
@@ -81,14 +80,16 @@ def answer_what_if(
     estimate: Estimator | None = None,
     progress: Callable[[str], None] = lambda words: None,
 ) -> WhatIfDocument:
-    """Answers every question for *problem*; that of frame rates only where *given*, the file that
-    states it, has some. *progress* is told what is answered next."""
+    """Runs every what-if analysis for *problem*. *progress* receives the name of each.
+
+    The frame rate analysis runs only if the plan file *given* has frame rates.
+    """
     began = clock()
     rates: list[CostPoint] = []
     if given is not None and any(stream.fps for stream in given.streams.values()):
         progress("cost against frame rate")
         rates = cost_of_rates(given, _RATES, clock, estimate)
-    progress("cost against how full machines are planned")
+    progress("cost against target utilisation")
     caps = cost_of_caps(problem, _CAPS, clock)
     progress("cost against the number of streams")
     sizes = cost_of_sizes(problem, _SIZES, clock)
@@ -159,9 +160,9 @@ def cost_of_goodputs(problem: Problem, goodputs: Sequence[float], clock: Clock) 
 
 
 def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
-    """Computes for each existing type of machine what doubling one of them saves; best first.
+    """Computes the saving from doubling one machine of each existing type, best first.
 
-    Where the fleet cannot be planned as it is, an upgrade that makes it possible comes first.
+    If the fleet is infeasible, upgrades that make it feasible come first.
     """
     now = _answer(0.0, lambda: problem, clock).usd_per_hour
     found: list[Upgrade] = []
@@ -216,7 +217,7 @@ def _upgraded(problem: Problem, machine: MachineType) -> Problem:
 
 
 def _usd_of_one(problem: Problem, one: StreamClass) -> float:
-    """Returns what one stream's share of a rented machine costs where that is cheapest."""
+    """Returns the cost of one stream's share of the cheapest suitable cloud machine."""
     costs = []
     for machine in problem.machines:
         if machine.microusd and (one.machines is None or machine.name in one.machines):

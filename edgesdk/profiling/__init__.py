@@ -1,6 +1,6 @@
-"""Measures what an application needs, by a test run with real frames on this machine.
+"""Measures an application's resource requirements in a test run with real frames.
 
-``Profiler.measure`` runs it, ``Profile`` is what it found; the estimates themselves are policy, in
+``Profiler.measure`` performs the run and returns a ``Profile``. The estimation is pure and lives in
 :mod:`edgesdk.profiling.estimation`.
 """
 

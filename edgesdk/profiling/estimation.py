@@ -1,13 +1,12 @@
-"""Estimates what one stream needs from the measurements of a test run.
+"""Estimates the resource requirements of one stream from the measurements of a test run.
 
-The model is that of Kaseb et al., "Cloud Resource Management for Analyzing Big Real-Time Visual
-Data from Network Cameras" (IEEE TCC 2017): CPU is linear in the frame rate, memory is constant.
-Two things are added: what a machine pays once, however many streams it has (the agent, a loaded
-model), is told apart from what each stream adds; and what a stream costs per frame of its source
-(decoding) from what it costs per analysed frame.
+The model follows Kaseb et al., "Cloud Resource Management for Analyzing Big Real-Time Visual Data
+from Network Cameras" (IEEE TCC 2017): CPU use is linear in the frame rate, and memory is constant.
+It is extended to separate fixed costs per machine (the agent, a loaded model) from costs per
+stream, and costs per source frame (decoding) from costs per analysed frame.
 
-Everything here is pure. CPU is in cores, memory in bytes, accelerator in the share of one
-accelerator that is busy, rates in frames a second.
+All functions are pure. CPU is in cores, memory in bytes, accelerator use as the busy fraction of
+one accelerator, and rates in frames per second.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class ResourceUse(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """Describes what one stream adds to a machine: cores, bytes, share of an accelerator."""
+    """The requirements of one stream: cores, bytes, and fraction of an accelerator."""
 
     cpu: float
     memory: float
@@ -61,9 +60,9 @@ class Fit(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the fitted line ``cpu = cpu_shared + streams * (cpu_fixed + cpu_per_frame * fps)``, and
     likewise for memory and accelerator.
 
-    cpu_error and memory_error: the largest deviation of a measurement from the fit, relative to the
-    measurement. content_variation: how far the CPU of a second lay from its run's mean (90th less
-    10th percentile, over the mean; the median of the runs): what changing content does.
+    *cpu_error* and *memory_error* are the largest relative deviations of a measurement from the
+    fit. *content_variation* shows the effect of changing content on per-second CPU use: the 90th
+    minus the 10th percentile, divided by the mean, as the median over the runs.
     """
 
     cpu_shared: Amount
@@ -109,11 +108,11 @@ def has_settled(runs: Sequence[ResourceUse]) -> bool:
 
 
 def further_runs(lower: Sequence[float], held: int, most: int) -> list[tuple[int, float]]:
-    """Returns the numbers of streams to run at the rates *lower* than the desired one.
+    """Returns the stream counts to run at the rates *lower* than the desired one.
 
-    held: with how many the machine kept up at the desired rate. One stream and several at each
-    rate, so that what a machine pays once is told from what each stream costs; where the machine
-    held only one, two at the lowest rate tell that.
+    *held* is the number of streams that the machine sustained at the desired rate. Each rate is run
+    with one stream and with several, to separate fixed costs from per-stream costs. If the machine
+    sustained only one stream, two are run at the lowest rate.
     """
     several = min(held, most)
     runs = [(1, rate) for rate in lower]
@@ -128,14 +127,13 @@ def fit(runs: Sequence[ResourceUse]) -> Fit:
 
 
 def fit_together(groups: Sequence[Sequence[ResourceUse]]) -> list[Fit]:
-    """Fits runs of one application, a group for each resolution; those that the machine could not
-    keep up with are left out.
+    """Fits the runs of one application, given as one group per resolution.
 
-    What a machine pays once does not depend on the resolution: all groups tell it together, since
-    of one alone it is hard to tell from what each stream costs. Deviations count relative to the
-    measurement: a small need is to be as right as a large one. Accelerator time a frame is the
-    median of the runs with the fewest streams, where no frame waits for another's batch. Raises
-    UsageError where no run of a group remains.
+    Runs that missed their target rate are excluded. Fixed machine costs do not depend on the
+    resolution, so they are fitted across all groups, which separates them better from per-stream
+    costs. Residuals are relative, so that small and large requirements are equally accurate.
+    Accelerator time per frame is the median of the runs with the fewest streams, in which no frame
+    waits for another's batch. Raises UsageError if a group has no usable run.
     """
     kept = [_kept(runs) for runs in groups]
     runs = [run for group in kept for run in group]
@@ -178,8 +176,8 @@ def fit_together(groups: Sequence[Sequence[ResourceUse]]) -> list[Fit]:
 def _kept(runs: Sequence[ResourceUse]) -> list[ResourceUse]:
     kept = [run for run in runs if run.eta >= SATURATED_ETA]
     if len({run.fps for run in kept}) == 1:
-        # One rate does not tell what a frame costs. Runs that fell short do, of the frames that
-        # were analysed, if not how many streams the machine can take.
+        # A single rate cannot give the cost per frame. Runs that missed their rate still show it,
+        # although they do not show the machine's capacity.
         short = (run for run in runs if _TELLING_ETA <= run.eta < SATURATED_ETA)
         kept += [msgspec.structs.replace(run, fps=run.fps * run.eta) for run in short]
     if not kept:
@@ -197,8 +195,8 @@ def published_fit(
 ) -> Fit:
     """Fits the same line to published figures of one stream each: (fps, cores, bytes, accelerator).
 
-    machine: cores and bytes that a machine pays once, which no figure of one stream tells. Memory
-    is the largest figure.
+    *machine* holds the fixed cores and bytes per machine, which per-stream figures cannot show.
+    Memory is the largest figure.
     """
     rates, cpu, memory, accelerator = (np.array(c, np.float64) for c in zip(*figures, strict=True))
     terms = np.column_stack([np.ones_like(rates), rates])
@@ -246,10 +244,10 @@ def _relative(
 
 
 def _least_squares(columns: NDArray[np.float64], values: NDArray[np.float64]) -> list[float]:
-    """Solves least squares with coefficients of 0 or more: the most negative column is left out.
+    """Solves non-negative least squares by repeatedly removing the most negative column.
 
-    Columns that the runs cannot tell apart (one number of streams, one rate) share the cost: the
-    solution of least norm, on columns of equal length.
+    Collinear columns (a single stream count or rate) share the cost: the result is the minimum-norm
+    solution on normalised columns.
     """
     used = list(range(columns.shape[1]))
     found = np.zeros(columns.shape[1])

@@ -1,6 +1,6 @@
-"""Defines an application's profile: ``edgesdk profile --json`` prints it and the planner reads it.
+"""An application's resource profile, printed by ``edgesdk profile --json`` for the planner.
 
-It comes from a test run, or from published figures for hardware that one does not have.
+A profile comes from a test run, or from published figures for hardware that is not available.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from edgesdk.profiling.estimation import (
 from edgesdk.toml import read_text
 from edgesdk.toml.structs import Mistakes, read_struct
 
-_EXPECTED = "a profile, as `edgesdk profile --json` prints it"
+_EXPECTED = "a profile from `edgesdk profile --json`"
 
 Basis = Literal["measured", "published", "interpolated"]
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class ResolutionProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the measurements at one resolution. *source_fps*: frames a second that were decoded.
+    """The measurements at one resolution. *source_fps* is the decoded frame rate.
 
-    *cached*: taken from an earlier test run of the same operators on the same kind of device.
+    *cached* is true if they come from an earlier run of the same operators on the same device type.
     """
 
     width: Annotated[int, msgspec.Meta(ge=1)]
@@ -47,13 +47,13 @@ class ResolutionProfile(msgspec.Struct, frozen=True, kw_only=True):
     def of(
         cls, size: tuple[int, int], source_fps: float, runs: tuple[ResourceUse, ...]
     ) -> ResolutionProfile:
-        """Fits *runs*. Raises UsageError where the machine kept up with none of them."""
+        """Fits the model to *runs*. Raises UsageError if no run reached its target rate."""
         (found,) = fit_together([runs])
         return cls(width=size[0], height=size[1], source_fps=source_fps, runs=runs, fit=found)
 
     @staticmethod
     def together(found: Sequence[ResolutionProfile]) -> tuple[ResolutionProfile, ...]:
-        """Fits all resolutions of one application at once: see ``estimation.fit_together``."""
+        """Fits all resolutions of one application jointly; see ``estimation.fit_together``."""
         fits = fit_together([one.runs for one in found])
         return tuple(
             msgspec.structs.replace(one, fit=fitted)
@@ -62,10 +62,10 @@ class ResolutionProfile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True):
-    """Predicts one stream's needs: cores, bytes, share of one accelerator.
+    """The predicted requirements of one stream: cores, bytes, and fraction of one accelerator.
 
-    A machine that runs n of them needs *machine_cpu* + n x *cpu*, and so of memory.
-    *basis*: ``measured`` or ``published`` (for that resolution), or ``interpolated`` between two.
+    A machine that runs n streams needs *machine_cpu* + n x *cpu*, and likewise for memory. *basis*
+    is ``measured`` or ``published`` for that resolution, or ``interpolated`` between two.
     """
 
     fps: Amount
@@ -80,12 +80,11 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk profile --json`` prints.
+    """The document that ``edgesdk profile --json`` prints.
 
-    *applications* were measured together on each camera; *shared* names the operators that serve
-    more than one of them and were therefore counted once. *evidence* is ``stand-in`` where an
-    accelerator was emulated, ``published`` where nothing ran here and *source* says who published
-    the figures.
+    *applications* were measured together on each camera. *shared* lists the operators that serve
+    several of them and were therefore counted once. *evidence* is ``stand-in`` if the accelerator
+    was emulated, or ``published`` if the figures were not measured but taken from *source*.
     """
 
     schema: Literal[1] = 1
@@ -103,10 +102,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     seconds: Amount = 0.0
 
     def predict(self, fps: float, width: int, height: int) -> Prediction:
-        """Predicts what a stream of *width* x *height* analysed at *fps* needs.
+        """Predicts the requirements of a *width* x *height* stream analysed at *fps*.
 
-        A resolution that was not measured lies on the line through the two nearest that were.
-        Raises UsageError where only one was.
+        An unmeasured resolution is estimated linearly from the two nearest measured ones. Raises
+        UsageError if only one was measured.
         """
         basis: Basis = "published" if self.evidence == "published" else "measured"
         known = {(r.width, r.height): r.fit for r in self.resolutions}
@@ -118,8 +117,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             if len(by_pixels) < 2:
                 names = ", ".join(f"{w}x{h}" for w, h in known) or "none"
                 raise UsageError(
-                    f"{width}x{height} was not measured ({names} was), and a line needs two "
-                    "resolutions: add a camera of another one with --camera"
+                    f"{width}x{height} was not measured (only {names} was), and interpolation "
+                    "needs two resolutions: add a camera with another resolution using --camera"
                 )
             pixels = width * height
             low, high = sorted(sorted(by_pixels, key=lambda there: abs(there - pixels))[:2])
@@ -140,8 +139,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load_profile(path: str | Path) -> Profile:
-    """Reads a file that ``edgesdk profile --json`` wrote. Raises ConfigError, which names the
-    field."""
+    """Reads the output of ``edgesdk profile --json``. Raises ConfigError, naming the field."""
     text = read_text(path, most_mib=8, expected=_EXPECTED)
     try:
         return msgspec.json.decode(text, type=Profile)
@@ -150,14 +148,13 @@ def load_profile(path: str | Path) -> Profile:
 
 
 PublishedAmount = Annotated[
-    float, msgspec.Meta(ge=0, le=1e6, description="an amount of one stream, 0 or more")
+    float, msgspec.Meta(ge=0, le=1e6, description="an amount per stream, 0 or more")
 ]
-Words = Annotated[str, msgspec.Meta(min_length=1, max_length=1024, description="a text")]
+Words = Annotated[str, msgspec.Meta(min_length=1, max_length=1024, description="a string")]
 
 
 class Figure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Describes one entry of ``[[figures]]``: one stream's needs at one rate: cores, GB, share of
-    the accelerator."""
+    """A ``[[figures]]`` entry: one stream's cores, GB and accelerator fraction at one rate."""
 
     resolution: Annotated[
         str,
@@ -166,7 +163,8 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         ),
     ]
     fps: Annotated[
-        float, msgspec.Meta(gt=0, le=1000, description="a rate above 0, to 1000, such as 10")
+        float,
+        msgspec.Meta(gt=0, le=1000, description="a frame rate above 0 and up to 1000, such as 10"),
     ]
     cpu: PublishedAmount = 0.0
     memory: PublishedAmount = 0.0
@@ -174,20 +172,23 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class PublishedFigures(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Describes what ``edgesdk profile --published`` reads. *source* says who published it, where
-    and when; *machine* is what a machine needs once, however many streams it has."""
+    """The input of ``edgesdk profile --published``.
+
+    *source* states who published the figures, where and when. *machine* holds the fixed
+    requirements per machine, regardless of the number of streams.
+    """
 
     schema: Annotated[int, msgspec.Meta(ge=1, le=1, description="1")] = 1
     source: Words
     device: Words
-    applications: Annotated[tuple[Words, ...], msgspec.Meta(description="a list of texts")] = ()
+    applications: Annotated[tuple[Words, ...], msgspec.Meta(description="a list of strings")] = ()
     machine_cpu: PublishedAmount = 0.0
     machine_memory: PublishedAmount = 0.0
     figures: tuple[Figure, ...]
 
 
 def read_published(file: Path) -> Profile:
-    """Makes a profile from the figures in *file* (TOML). Raises ConfigError with every mistake."""
+    """Builds a profile from the figures in *file* (TOML). Raises ConfigError with all errors."""
     text = read_text(file, most_mib=1, expected="published figures in TOML")
     found = read_struct(text, PublishedFigures, file=str(file), check=_check)
     sizes = dict.fromkeys(figure.resolution for figure in found.figures)

@@ -1,7 +1,7 @@
-"""Runs the process that a test run measures: a node that reports its counters each second.
+"""The process measured by a test run: a node that reports its counters every second.
 
-It reads one JSON document from standard input and writes JSON lines to standard output; its
-results reach nobody. It ends when its standard input does.
+It reads one JSON document from standard input and writes JSON lines to standard output. Its
+analysis results are discarded. It exits when standard input is closed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _TICK_S = 1.0
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what to run. *fps*: None keeps the applications' own rates."""
+    """The test run to perform. An *fps* of None keeps the applications' own rates."""
 
     apps: tuple[str, ...]
     cameras: dict[str, str]
@@ -112,7 +112,7 @@ def _run(task: Task) -> None:
                 break
             dead = [name for name, camera in seen.items() if camera.state == "ended"]
             if dead and not seen[dead[0]].frames:
-                raise EdgeError(f"camera {dead[0]} gave no frame: {seen[dead[0]].reason}")
+                raise EdgeError(f"camera {dead[0]} delivered no frame: {seen[dead[0]].reason}")
         told = False
         due = time.monotonic()
         while not ended.wait(max(0.0, due - time.monotonic())):
@@ -163,8 +163,10 @@ def _machine_seconds() -> float:
 
 
 def _bytes_of(pids: Sequence[int]) -> int:
-    """Returns the memory of the processes together. Mapped files count once, however many other
-    processes map them too: a share of them would depend on what else runs."""
+    """Returns the total memory of the processes.
+
+    Mapped files count once in full, because a proportional share would depend on other processes.
+    """
     anonymous = mapped = 0
     for pid in pids:
         try:

@@ -1,4 +1,4 @@
-"""Keeps the budget: what was spent on machines, and what may still be spent. Pure."""
+"""Tracks the amount spent on machines and the remaining budget. Pure."""
 
 from __future__ import annotations
 
@@ -21,27 +21,26 @@ _MOST_BYTES = 4 << 20
 
 
 class Budget:
-    """Limits the spending to *usd* in total (by default to nothing that matters), for machines
-    billed by started periods of *billed_s* seconds.
+    """Limits total spending to *usd* (default: unlimited), billed per started *billed_s* seconds.
 
-    A machine is rented only if the budget holds what all rented ones will have cost at the end of
-    the period that each of them has begun. So it is never exceeded if, once :meth:`must_stop` says
-    so, everything rented is given back before its next period begins. Times are seconds of one
+    A machine is launched only if the budget covers all machines until the end of their current
+    billing periods. The budget is therefore never exceeded if the machines returned by
+    :meth:`must_stop` are terminated before their next period starts. Times are seconds of one
     clock.
     """
 
     def __init__(self, usd: float = 1e12, *, billed_s: float = 3600.0) -> None:
         if not usd >= 0 or math.isinf(usd):
-            raise UsageError(f"a budget of {usd}: expected dollars, 0 or more")
+            raise UsageError(f"invalid budget {usd}: expected dollars, 0 or more")
         if not billed_s > 0:
-            raise UsageError(f"billing by {billed_s} s: expected more than 0")
+            raise UsageError(f"invalid billing increment {billed_s} s: expected more than 0")
         self.usd = usd
         self.billed_s = billed_s
         self._ended = 0.0
         self._running: dict[str, tuple[float, float]] = {}
 
     def may_rent(self, price: float, now_s: float) -> bool:
-        """Returns whether the budget allows another machine of *price* dollars an hour."""
+        """Returns whether the budget allows another machine at *price* dollars per hour."""
         return self.committed(now_s) + price * self.billed_s / 3600 <= self.usd + 1e-9
 
     def rented(self, machine: str, price: float, now_s: float) -> None:
@@ -62,14 +61,16 @@ class Budget:
         self._ended += self._cost(price, since, now_s)
 
     def committed(self, now_s: float) -> float:
-        """Dollars that are due even if everything is given back now."""
+        """Dollars that are due even if every machine is terminated now."""
         running = (self._cost(price, since, now_s) for price, since in self._running.values())
         return self._ended + sum(running)
 
     def must_stop(self, now_s: float, within_s: float) -> list[str]:
-        """Returns the machines to give back now, since the budget does not cover their next billing
-        period, which begins within *within_s* seconds; the dearest first, and no more than
-        needed."""
+        """Returns the machines to terminate because the budget cannot cover their next period.
+
+        Only periods that start within *within_s* seconds count. The most expensive machines come
+        first, and no more are returned than necessary.
+        """
         then = now_s + within_s
         due = self._ended + sum(self._cost(p, s, then) for p, s in self._running.values())
         stop = []
@@ -130,8 +131,8 @@ class Account(Budget):
     def begin(self, there: Collection[str], *, ended_with_it: bool) -> None:
         """Settles machines that are not *there* any more.
 
-        ended_with_it: they ended with the manager that kept this account, so they are paid for
-        until it was last written; else nobody knows when they ended, and it is until now.
+        With *ended_with_it*, they stopped with the previous manager and are charged until this
+        account was last written. Otherwise their end is unknown, and they are charged until now.
 
         :raises UsageError: the file cannot be written.
         """
@@ -166,7 +167,9 @@ class Account(Budget):
         try:
             write_atomically(self.path, data, durable=True)
         except OSError as error:
-            raise UsageError(f"{self.path}: cannot save the spending: {error.strerror}") from None
+            raise UsageError(
+                f"{self.path}: cannot save the spending record: {error.strerror}"
+            ) from None
 
 
 def _read(path: Path) -> _File | None:
@@ -177,7 +180,7 @@ def _read(path: Path) -> _File | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UsageError(f"{path}: cannot read the spending: {error.strerror}") from None
+        raise UsageError(f"{path}: cannot read the spending record: {error.strerror}") from None
     try:
         found = msgspec.json.decode(data, type=_File)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -186,5 +189,5 @@ def _read(path: Path) -> _File | None:
         amounts = [found.ended_usd, *(paid.price for paid in found.running.values())]
         if found.schema == _FORMAT and all(amount >= 0 for amount in amounts):
             return found
-        why = "of another version, or amounts below 0"
-    raise UsageError(f"{path} is not a valid record of spending ({why}); remove it to start at 0")
+        why = "unsupported version, or negative amounts"
+    raise UsageError(f"{path} is not a valid spending record ({why}); remove it to start at 0")

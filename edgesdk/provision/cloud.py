@@ -1,9 +1,9 @@
-"""Rents machines through apache-libcloud: EC2 and the other clouds that it speaks to.
+"""Launches instances on EC2 and other clouds through apache-libcloud.
 
-A machine is told by cloud-init, in its user data, to install edgesdk and to run an agent with a
-node bundle: whoever can read its user data can be this node, and no other. edgesdk is installed
-from one wheel whose SHA-256 the user data state, never by name: the name is not ours on the public
-package registry, and whoever holds it there would run code beside the node's key.
+The cloud-init user data installs edgesdk and starts an agent with a node bundle. Anyone who can
+read the user data can impersonate that node, but no other. edgesdk is installed from a wheel pinned
+by SHA-256, never by name: this project does not own the name on the public package registry, and
+its owner could otherwise run code with access to the node's key.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from edgesdk.errors import ProviderError
 from edgesdk.provision.provider import Host, LaunchBackoff
 
 _PORT = 7440
-_LISTED_WITHIN_S = 120.0  # a cloud's list may be behind what it has just made
+_LISTED_WITHIN_S = 120.0  # a cloud may list a new instance with a delay
 _EXTRAS = "cluster,openvino,onnx"
 _WHEEL = re.compile(
     r"(?P<url>https?://[A-Za-z0-9.:@_~%/?&=+\[\]-]+/(?P<file>edgesdk-[A-Za-z0-9._+-]+\.whl))"
@@ -46,19 +46,25 @@ class Wheel:
         found = _WHEEL.fullmatch(text)
         if found is None:
             raise ProviderError(
-                f"cloud: wheel {text!r}: expected https://HOST/edgesdk-VERSION-TAGS.whl#sha256=HEX"
-                "; `pip wheel --no-deps .` builds it from the source, `sha256sum` gives HEX"
+                f"cloud: wheel {text!r}: expected "
+                "https://HOST/edgesdk-VERSION-TAGS.whl#sha256=HEX; build it from source with "
+                "`pip wheel --no-deps .` and get HEX from `sha256sum`"
             )
         return cls(**found.groupdict())
 
 
 class CloudMachines:
-    """Rents machines through a libcloud *driver*. Their names begin with ``edgesdk-`` and what
-    tells the cluster of *authority* from others: those of others are not touched.
+    """Launches instances through a libcloud *driver*.
 
-    kinds: the cloud's size (its id or name) by type. image: the image's id. authority: makes each
-    machine its bundle. off_after_s: each turns itself off so long after its start, whoever has died
-    by then. seeds: members that it dials. answers: whether an agent is up at an address.
+    Instance names start with ``edgesdk-`` and an identifier of *authority*'s cluster. Other
+    instances are never touched.
+
+    kinds: the cloud's instance size (id or name) for each machine type.
+    image: the image id.
+    authority: issues each machine's bundle.
+    off_after_s: each instance powers off this long after its start, even if the manager has died.
+    seeds: the nodes that it dials.
+    answers: returns whether an agent is running at an address.
     """
 
     name = "cloud"
@@ -118,7 +124,9 @@ class CloudMachines:
             if self._may_be_listed_yet(name):
                 hosts[name] = Host(name, kind, "booting", None)
             else:
-                hosts[name] = Host(name, kind, "gone", None, "the cloud does not list it any more")
+                hosts[name] = Host(
+                    name, kind, "gone", None, "the cloud no longer lists the instance"
+                )
         for name, host in hosts.items():
             if host.state == "gone" and name in self._started.keys() - self._ready - self._failed:
                 self._failed.add(name)
@@ -135,9 +143,9 @@ class CloudMachines:
 
     def start(self, kind: str) -> str:
         if kind not in self._kinds:
-            raise ProviderError(f"cloud: no size for machines of type {kind}")
+            raise ProviderError(f"cloud: no instance size is configured for machine type {kind}")
         if self._backoff.waits(kind):
-            raise ProviderError(f"{self._why}: trying again later")
+            raise ProviderError(f"{self._why}: retrying later")
         taken = {self._name(node) for node in self._call("list_nodes", self._driver.list_nodes)}
         while (name := f"{self._prefix}{kind}-{self._next}") in taken or self._elsewhere(name):
             self._next += 1
@@ -187,16 +195,16 @@ class CloudMachines:
         for node in found:
             self._call("destroy_node", partial(self._driver.destroy_node, node))
         if not found and self._may_be_listed_yet(machine):
-            raise ProviderError(f"cloud: {machine} is not listed yet, and cannot be given back")
+            raise ProviderError(f"cloud: {machine} is not listed yet and cannot be terminated")
         self._started.pop(machine, None)
 
     def close(self, within_s: float = 0.0) -> None:
-        """Does nothing: rented machines go on working."""
+        """Does nothing: the instances keep running."""
 
     def _host(self, node: Any, name: str, kind: str) -> Host:
         state = str(node.state).lower()
         if state in ("terminated", "stopped", "error"):
-            return Host(name, kind, "gone", None, f"the cloud says it is {state}")
+            return Host(name, kind, "gone", None, f"the instance state is {state}")
         addresses = [*node.public_ips, *node.private_ips]
         address = (str(addresses[0]), _PORT) if addresses else None
         runs = name not in self._ready and address is not None and state == "running"
@@ -216,7 +224,7 @@ class CloudMachines:
     def _pick(self, what: str, wanted: str, known: Mapping[str, Any]) -> Any:
         if wanted not in known:
             names = ", ".join(sorted(known)[:12])
-            raise ProviderError(f"cloud: no {what} {wanted!r}; there are {names}")
+            raise ProviderError(f"cloud: no {what} {wanted!r}; available: {names}")
         return known[wanted]
 
     def _call(self, what: str, function: Callable[[], Any]) -> Any:
@@ -314,7 +322,7 @@ def open_driver(name: str, key: str, secret: str, region: str | None) -> Any:
             "cloud: apache-libcloud is missing: pip install apache-libcloud"
         ) from None
     if not key:
-        raise ProviderError("cloud: EDGESDK_CLOUD_KEY (and _SECRET) must hold the cloud's keys")
+        raise ProviderError("cloud: set EDGESDK_CLOUD_KEY (and _SECRET) to the cloud credentials")
     try:
         kind = get_driver(name.lower())
         words = {} if region is None else {"region": region}

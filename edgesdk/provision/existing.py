@@ -1,4 +1,4 @@
-"""Uses the existing nodes of a cluster: starts none and stops none."""
+"""A provider that uses the existing nodes of a cluster and never starts or stops machines."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from edgesdk.provision.provider import Host
 
 
 class ExistingNodes:
-    """Members found from *start*, asked with the operator's credentials.
+    """The nodes reachable from *start*, queried with operator credentials.
 
-    kind_of: the type of a node; one of none is left alone. One that falls silent is still listed as
-    ready: a single question without an answer says little.
+    *kind_of* returns a node's type; a node without one is ignored. A node that stops responding is
+    still listed as ready, because one missed response is weak evidence.
     """
 
     name = "cluster"
@@ -31,7 +31,7 @@ class ExistingNodes:
     ) -> None:
         self.operator = operator
         self.members: Mapping[str, MemberStatus] = {}
-        """What the nodes that were listed have last said of themselves."""
+        """The latest status of each listed node."""
         self._kind_of = kind_of
         self._hosts: dict[str, Host] = {}
         self._collector = StatusCollector(

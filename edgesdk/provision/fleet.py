@@ -1,4 +1,4 @@
-"""Carries a plan out and watches it: starts machines, assigns streams, replaces what is lost."""
+"""Applies and supervises a plan: starts machines, assigns streams and replaces lost machines."""
 
 from __future__ import annotations
 
@@ -37,20 +37,22 @@ from edgesdk.provision.provider import Ask, Host, Provider
 
 _MACHINES = 512
 _SAY_S = 60.0
-_REFUSED = 0.4  # of the time: a machine that answers for its agent knows that there is none
-_BOOTS = 5  # times as long as a machine takes to come: then it does not
+_REFUSED = 0.4  # fraction of the timeout: a refused connection shows that no agent is running
+_BOOTS = 5  # give up on a machine after this multiple of the boot time
 
 
 @dataclass(eq=False)
 class FleetController:
-    """Keeps a fleet as planned, or cheaper. Not thread-safe.
+    """Keeps a fleet running as planned, or at lower cost. Not thread-safe.
 
-    The caller calls :meth:`step` every so often, with its clock's seconds.
+    Call :meth:`step` periodically with the current time in seconds.
 
-    streams: in the order of slots. told: each thing that is done, for people. warm_s: for so long
-    after a machine was told its streams its use does not count: to start cameras and to load
-    models costs what running them does not. silent_s: a machine that does not answer for so long,
-    asked twice at least, is lost. programs, results: see :class:`FleetAssigner`.
+    streams: in slot order.
+    told: receives a human-readable message for each action.
+    warm_s: a machine's use is ignored for this long after an assignment, because starting
+        cameras and loading models costs more than running them.
+    silent_s: a machine is lost after not responding for this long, to at least two requests.
+    programs, results: see :class:`FleetAssigner`.
     """
 
     problem: Problem
@@ -91,7 +93,7 @@ class FleetController:
         self.migrations = 0
         self.losses: list[Loss] = []
         self.trouble = ""
-        """Why the last machine that was lost, or could not be had, is lacking."""
+        """Why the most recent machine was lost or could not be started."""
         self.observer = FleetObserver(problem, streams, fleet, self.ask, self.told, self.warm_s)
         self.assigner = FleetAssigner(
             streams, fleet, self.ask, self.told, self.programs, self.results
@@ -100,15 +102,14 @@ class FleetController:
         self._lost: dict[str, set[int]] = {}
         self._uncovered: set[int] = set()  # lost streams that run nowhere yet
         self._hard = np.array([r.name != "cpu" for r in problem.resources])
-        self._silent: set[str] = set()  # lost, and yet there
-        self._asked: set[str] = set()  # those of them that are asked at the next look
+        self._silent: set[str] = set()  # lost, but still listed
+        self._asked: set[str] = set()  # the subset to query at the next check
         self._unreturned: set[str] = set()
         self._said: dict[str, float] = {}
 
     @property
     def rates(self) -> dict[int, AnalysisRate]:
-        """Returns each stream's last measured share of its rate, by slot; 0 for one without a
-        machine."""
+        """Returns each stream's latest fraction of its target rate, by slot; 0 if unplaced."""
         nowhere = np.flatnonzero(self.fleet.machine == NOWHERE).tolist()
         lacking = {
             s: AnalysisRate(0.0, "machine") for s in nowhere if s not in self.assigner.guests
@@ -117,18 +118,17 @@ class FleetController:
 
     @property
     def troubled(self) -> bool:
-        """Returns whether a machine did not answer the last time, so that the next check should be
-        soon."""
+        """Returns whether a machine missed its last response, so the next check should be soon."""
         return any(machine.unanswered for machine in self.machines.values())
 
     @property
     def works(self) -> bool:
-        """Returns whether a machine was told of any stream."""
+        """Returns whether any stream has been assigned to a machine."""
         return any(machine.told for machine in self.machines.values())
 
     @property
     def settled(self) -> bool:
-        """Returns whether every stream has a machine that was told of it."""
+        """Returns whether every stream has been assigned to a machine."""
         told = {m.slot: m.told or () for m in self.machines.values()}
         placed = self.fleet.machine.tolist()
         return all(stream in told.get(slot, ()) for stream, slot in enumerate(placed))
@@ -140,7 +140,7 @@ class FleetController:
         return {stream.name: names[slot] for stream, slot in placed if slot in names}
 
     def carry_out(self, plan: Plan, now_s: float) -> None:
-        """Starts what *plan* needs, or takes what is there, and gives each its streams."""
+        """Starts or adopts the machines that *plan* needs, and assigns their streams."""
         hosts = {id_: host for id_, host in self.provider.hosts().items() if host.state != "gone"}
         running = {id_: self._running(host) for id_, host in hosts.items()}
         there = [
@@ -165,13 +165,13 @@ class FleetController:
                     wanted[id_][name] -= 1
                     self.fleet.machine[stream] = self.machines[id_].slot
 
-        for id_ in wanted:  # streams that run somewhere stay there as far as the plan lets them
+        for id_ in wanted:  # running streams stay where they are if the plan allows it
             place(id_, running.get(id_, ()))
         for id_ in wanted:
             place(id_, sorted(left, reverse=True))
         for id_, host in hosts.items():
             if host.kind in self.kinds and id_ not in self.machines:
-                # Also what an earlier manager rented: it may go, or be of use.
+                # Also adopt instances that an earlier manager launched, to use or terminate them.
                 self._adopt(id_, host.kind, now_s)
         self._move_what_runs(running, now_s)
         self.fleet.observe(now_s, self.observer.planned)
@@ -204,14 +204,17 @@ class FleetController:
                 self.told(f"{self.streams[stream].name}: {id_} -> {place}")
 
     def step(self, now_s: float) -> Decisions:
-        """Looks at every machine, decides, and does it. Errors of machines are told, not raised."""
+        """Checks every machine and applies the autoscaler's decisions.
+
+        Machine errors are reported through *told*, not raised.
+        """
         try:
             hosts = self.provider.hosts()
         except ProviderError as error:
             self._complain(f"cannot list the machines: {error}", now_s)
             self._stop_for_money(now_s)
             return Decisions()
-        # Lost machines are asked too, as long as they are there.
+        # Keep querying lost machines while they are listed.
         self._silent &= {id_ for id_, host in hosts.items() if host.state == "ready"}
         guests = set(self.assigner.guests.values())
         silent = self.observer.look(self.machines, hosts, now_s, also=self._silent, guests=guests)
@@ -234,7 +237,7 @@ class FleetController:
         return {machine.slot: id_ for id_, machine in self.machines.items()}
 
     def _complain(self, words: str, now_s: float) -> None:
-        """Says what is in the way once a minute, however often it is tried."""
+        """Reports a recurring problem at most once per minute."""
         if now_s - self._said.get(words, -np.inf) >= _SAY_S:
             self._said[words] = now_s
             self.told(words)
@@ -242,7 +245,10 @@ class FleetController:
     def _start(self, kind: str, now_s: float) -> str | None:
         price = self.kinds[kind].price
         if price and not self.budget.may_rent(price, now_s):
-            words = f"no machine of type {kind}: the budget of ${self.budget.usd:g} is used up"
+            words = (
+                f"cannot start a machine of type {kind}: the budget of ${self.budget.usd:g} is "
+                "used up"
+            )
             self.trouble = self.trouble or words
             self._complain(words, now_s)
             return None
@@ -288,7 +294,7 @@ class FleetController:
             self._drop(id_)
             if host is None or host.state == "gone":
                 self.budget.returned(id_, now_s)
-            else:  # another is started in its place, or it may come to itself
+            else:  # a replacement is started, or it may recover
                 (self._unreturned if self.provider.owns else self._silent).add(id_)
 
     def _loss(self, machine: ManagedMachine, host: Host | None, now_s: float) -> str | None:
@@ -303,13 +309,17 @@ class FleetController:
             return f"its agent did not start within {waited:.0f} s" if late else None
         silent = now_s - machine.heard_s
         limit = self.silent_s * (_REFUSED if machine.refuses else 1.0)
-        return f"silent for {silent:.0f} s" if machine.unanswered > 1 and silent >= limit else None
+        return (
+            (f"no response for {silent:.0f} s")
+            if machine.unanswered > 1 and silent >= limit
+            else None
+        )
 
     def _welcome(self, hosts: Mapping[str, Host], silent: set[str], now_s: float) -> None:
-        """Takes in new machines, and lost ones that answered twice: they are told their streams."""
+        """Assigns streams to new machines, and to lost ones that have responded twice."""
         for id_ in sorted((self._silent - silent) & self._asked):
             self._silent.discard(id_)
-            self.told(f"{id_} answers again")
+            self.told(f"{id_} is responding again")
         self._asked = set(self._silent)
         for id_, host in hosts.items():
             new = id_ not in self.machines and id_ not in self._silent
@@ -356,7 +366,7 @@ class FleetController:
         self._uncovered = waiting - guests.keys()
 
     def _say_what_covers(self, decisions: Decisions) -> None:
-        """Logs what became of the streams of lost machines."""
+        """Reports where the streams of lost machines were placed."""
         for id_, streams in self._lost.items():
             degraded = streams & (set(decisions.degraded) | self.assigner.guests.keys())
             waiting = (streams & self._uncovered) - degraded
@@ -368,14 +378,13 @@ class FleetController:
         self._lost.clear()
 
     def _give_back(self, id_: str, now_s: float, why: str) -> None:
-        self.told(f"gave {id_} back: {why}")
+        self.told(f"released {id_}: {why}")
         self._drop(id_)
         self._unreturned.add(id_)
         self._return(now_s)
 
     def _return(self, now_s: float) -> None:
-        """Gives machines back; one that could not be given back still costs money, and is tried
-        again."""
+        """Terminates machines. A failed termination is retried, because it is still billed."""
         for id_ in sorted(self._unreturned):
             try:
                 self.provider.stop(id_)
@@ -391,7 +400,7 @@ class FleetController:
                 self._give_back(id_, now_s, f"the budget of ${self.budget.usd:g} is used up")
 
     def _release(self, now_s: float) -> None:
-        """Gives back what was to be emptied, once nothing runs there any more."""
+        """Terminates drained machines once nothing runs on them."""
         for id_ in sorted(self._leaving):
             machine = self.machines.get(id_)
             if machine is None or (self.fleet.machine == machine.slot).any():
@@ -402,17 +411,16 @@ class FleetController:
 
 
 _MOST_SHARE = 2.0
-"""Of what may run slower, such as CPU: so much of it may be asked for, in shares of a machine."""
+"""The maximum demand for a resource that can be throttled, such as CPU, relative to capacity."""
 
 
 def failover_targets(
     fleet: RunningFleet, lost: Iterable[int], ready: Sequence[int], hard: NDArray[np.bool_]
 ) -> dict[int, int]:
-    """Finds a slot of *ready*, on the least loaded machine, for each of the streams *lost* that
-    fits one.
+    """Picks the least loaded machine in *ready* for each stream in *lost* that fits on one.
 
-    hard: resources that nobody can have less of for a while, such as memory; of those no machine
-    gives more than it has. Streams that fit nowhere are absent.
+    *hard* marks the resources that cannot be oversubscribed, such as memory. Streams that fit
+    nowhere are omitted.
     """
     used = fleet.used()
     most = np.where(hard, 1.0, _MOST_SHARE)
@@ -433,9 +441,11 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class RateDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes an application at the end: *eta*, the mean of its streams; how many of them fell
-    short for lack of machines, and for outside causes (camera, network, other users of the
-    camera)."""
+    """An application's final rates: *eta* is the mean over its streams.
+
+    The counts are the streams that fell short for lack of capacity, and for outside causes (the
+    camera, the network or the camera's other users).
+    """
 
     eta: Annotated[float, msgspec.Meta(ge=0, le=1)]
     short_of_machine: Count
@@ -443,11 +453,13 @@ class RateDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ManageDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``edgesdk manage --json`` prints. *machines*: how many of each type were
-    planned. What follows *streams* is of the end; where *applied* is false, there is only *where*,
-    as planned. It has each ``class/camera``'s machine, *eta* the mean share of their desired rates
-    over the last period, *spent_usd* what is due. *released*: what was rented has been given
-    back."""
+    """The output of ``edgesdk manage --json``. *machines* is the planned count per type.
+
+    The fields after *streams* describe the final state. If *applied* is false, only *where* is set,
+    as planned. *where* maps each ``class/camera`` to its machine. *eta* is the mean fraction of the
+    desired rates in the last period, *spent_usd* the amount due, and *released* whether the
+    launched instances were terminated.
+    """
 
     schema: Literal[1] = 1
     command: Literal["manage"] = "manage"

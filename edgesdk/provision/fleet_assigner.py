@@ -1,4 +1,4 @@
-"""Tells every machine which streams are its, and sees to it that none is dropped on the way."""
+"""Assigns streams to machines and ensures that no stream is lost during a migration."""
 
 from __future__ import annotations
 
@@ -21,17 +21,16 @@ Address = tuple[str, int]
 
 _OPENING_S = 6.0
 _LOOK_S = 0.1
-_AT_ONCE = 4  # streams a request: what each operator may hand over adds up
+_AT_ONCE = 4  # streams per request, to bound the size of the operator state
 
 
 class FleetAssigner:
-    """Carries out what *fleet* (only read) says: where each stream is meant to be.
+    """Applies the stream placement in *fleet*, which it does not modify.
 
-    programs: what brings them to a machine; without it they are there. results: whether machines
-    keep results until they are fetched.
-
-    left: streams that keep state and the machine that they move from, until they have moved.
-    guests: streams whose machine is not there yet, and the one that runs them until then.
+    programs: deploys programs to a machine. Without it, they must already be installed.
+    results: whether machines store results until they are fetched.
+    left: stateful streams that are migrating, with their source machine.
+    guests: streams whose machine is not ready, with their temporary machine.
     """
 
     def __init__(
@@ -52,8 +51,10 @@ class FleetAssigner:
     def assign(
         self, machines: Mapping[str, ManagedMachine], hosts: Mapping[str, Host], now_s: float
     ) -> None:
-        """Tells those whose streams changed; the new place first, then the old. What a machine
-        does not take it is asked again at the next call."""
+        """Updates the machines whose streams changed, a stream's new machine before its old one.
+
+        A rejected assignment is retried on the next call.
+        """
         self._tell_changed(machines, hosts, now_s)
         if gone := [s for s, id_ in self.guests.items() if self._runs_elsewhere(s, id_, machines)]:
             for stream in gone:
@@ -114,7 +115,7 @@ class FleetAssigner:
                 origins[stream] = source.address
             elif stream in new:
                 name = self._streams[stream].name
-                self._told(f"{name}: starts without its earlier state: {id_} is gone")
+                self._told(f"{name}: starting without its previous state: {id_} is gone")
         cameras = {self._streams[s].camera for s in origins}
         self._revision += 1
         try:
@@ -124,7 +125,7 @@ class FleetAssigner:
                     app["app"] = self._programs.send(host.address, app["app"])
             self._ask(host.address, "assign", document)
         except EdgeError as error:
-            self._told(f"{host.id} rejects its streams: {error}")
+            self._told(f"{host.id} rejected its streams: {error}")
             return False
         # Operator states are fetched as late as possible; the old machine goes on until then.
         end = time.monotonic() + _OPENING_S
@@ -143,7 +144,7 @@ class FleetAssigner:
     def _runs_elsewhere(
         self, stream: int, but: str, machines: Mapping[str, ManagedMachine]
     ) -> bool:
-        """Returns whether the machine planned for *stream* was told of it."""
+        """Returns whether *stream* has been assigned to its planned machine."""
         place = int(self._fleet.machine[stream])
         return any(
             id_ != but and m.slot == place and stream in (m.told or ())
@@ -158,9 +159,10 @@ def hand_over(
     streams: Sequence[tuple[str, str]],
     told: Callable[[str], None],
 ) -> None:
-    """Takes the states of *streams* (application, camera) at *source* and gives them to *target*,
-    whose cameras wait for them (see ``Assignments.awaits``), and begin whatever comes. What starts
-    anew is *told*, not raised.
+    """Moves the state of *streams* (application, camera) from *source* to *target*.
+
+    The cameras on *target* wait for it (see ``Assignments.awaits``) and then start even if the
+    transfer fails. Lost state is reported through *told*, not raised.
     """
     for start in range(0, len(streams), _AT_ONCE):
         some = streams[start : start + _AT_ONCE]
@@ -177,9 +179,9 @@ def hand_over(
             told(f"{named}: its state is lost: {error}")
             continue
         for state in states.states:
-            told(f"{state.camera}: the state of {state.name} moved too")
+            told(f"{state.camera}: migrated the state of {state.name}")
         for one in states.anew:
-            told(f"{one.camera}: {one.name} starts without its earlier state: {one.why}")
+            told(f"{one.camera}: {one.name} is starting without its previous state: {one.why}")
 
 
 def streaming(ask: Ask, address: Address) -> set[str]:

@@ -1,4 +1,4 @@
-"""Collects from the agents what machines and streams use, and the frame rates they reach."""
+"""Collects the resource use and achieved frame rates of machines and streams from the agents."""
 
 from __future__ import annotations
 
@@ -29,19 +29,21 @@ _AT_ONCE = 16
 
 
 def status_of(ask: Ask, host: Host) -> MemberStatus:
-    """Raises EdgeError where nobody answers, or not what this version can read."""
+    """Returns a host's status. Raises EdgeError if the response is missing or unreadable."""
     if host.address is None:
         raise PeerError(f"{host.id} has no address yet", cause="unreachable")
     try:
         return msgspec.convert(ask(host.address, "status", {}), MemberStatus)
     except msgspec.ValidationError as error:
-        said = f"{host.id} sent an answer that this version cannot read: {error}"
+        said = f"{host.id} sent a response that this version cannot read: {error}"
         raise PeerError(said, cause="protocol") from None
 
 
 class FleetObserver:
-    """Keeps what every stream uses: *measured*, and *planned* until then, (streams, resources) in
-    the units of the fleet; and its *rates*, by slot. *fleet* is only read.
+    """Tracks each stream's resource use and *rates*, by slot. *fleet* is not modified.
+
+    *measured* has shape (streams, resources) in the fleet's units; *planned* is used until there is
+    a measurement.
 
     warm_s: see :class:`~edgesdk.provision.fleet.FleetController`.
     """
@@ -91,10 +93,10 @@ class FleetObserver:
         also: AbstractSet[str] = frozenset(),
         guests: AbstractSet[str] = frozenset(),
     ) -> set[str]:
-        """Looks at all that are ready; where one does not answer, what was known holds.
+        """Queries all ready machines, keeping the previous values of those that do not respond.
 
-        *also*: others to ask; those of them that do not answer are returned. *guests*: machines
-        whose use is not that of their own streams alone, and says nothing of these.
+        *also* lists further machines to query, and those that do not respond are returned. *guests*
+        lists machines that also run other machines' streams, so their use is not attributed.
         """
         ids = [*machines, *sorted(also - machines.keys())]
         ready = [hosts[id_] for id_ in ids if id_ in hosts and hosts[id_].state == "ready"]
@@ -121,7 +123,7 @@ class FleetObserver:
                     continue
                 self._compare(machine, before, seen, now_s - then)
             elif before is not None:
-                machine.told = None  # another process: it may not have what the one before had
+                machine.told = None  # the agent restarted and may have lost its assignment
         return silent
 
     def _compare(
@@ -180,8 +182,7 @@ class ManagedStream:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Counts what became of a lost machine's streams: some moved to machines with room, some slow
-    others down until there is a machine for them, some wait for one that boots."""
+    """Counts a lost machine's streams: placed in free capacity, degraded, or waiting for a boot."""
 
     machine: str
     headroom: int
@@ -190,9 +191,9 @@ class Loss:
 
     def __str__(self) -> str:
         parts = (
-            (self.headroom, "found room on others"),
-            (self.degraded, "run slower, and others with them, until there is a machine"),
-            (self.waiting, "wait for a machine that boots"),
+            (self.headroom, "were placed on other machines"),
+            (self.degraded, "run at a reduced rate, as do others, until a machine is available"),
+            (self.waiting, "are waiting for a machine to boot"),
         )
         said = [f"{count} {words}" for count, words in parts if count]
         return f"{self.machine}: {', '.join(said) or 'it had no streams'}"

@@ -1,4 +1,4 @@
-"""Agents as processes of this machine: for tests, and sites of one box."""
+"""A provider that runs agents as local processes, for tests and single-machine sites."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from edgesdk.errors import EdgeError, ProviderError
 from edgesdk.listen import free_port
 from edgesdk.provision.provider import Host, LaunchBackoff
 
-# Its standard input ends with the process that started it, however that ends: nobody is orphaned.
+# The agent exits when its standard input closes, so it cannot outlive its parent.
 _START = (
     "import os, sys, threading; sys.path = [p for p in sys.path if p];"
     "threading.Thread(target=lambda: (os.read(0, 1), os.kill(os.getpid(), 15)),"
@@ -30,11 +30,13 @@ _LOG_TAIL = 2000
 
 
 class LocalProcesses:
-    """Agents in folders below *folder*, in a cluster made for the occasion, on loopback.
+    """Runs agents in directories under *folder*, in a temporary cluster on loopback.
 
-    They end with this process, by :meth:`close` or however it ends. limits: how many of each type
-    at most. backoff: with types whose agents end as they start. results: whether each keeps its
-    results in a file of its own, ``results.jsonl`` in its folder.
+    The agents stop on :meth:`close` or when this process exits for any reason.
+
+    limits: the maximum number of each type.
+    backoff: applies to types whose agents exit during start-up.
+    results: whether each agent writes ``results.jsonl`` in its directory.
     """
 
     name = "local"
@@ -66,7 +68,9 @@ class LocalProcesses:
         for name, host in self._hosts.items():
             process = self._processes.get(name)
             if process is not None and process.poll() is not None and host.state != "gone":
-                reason = f"its process ended with code {process.returncode}{self._last_words(name)}"
+                reason = (
+                    f"its process exited with code {process.returncode}{self._last_words(name)}"
+                )
                 if host.state == "booting":
                     self._backoff.failed(host.kind)
                 self._hosts[name] = Host(name, host.kind, "gone", None, reason)
@@ -79,12 +83,10 @@ class LocalProcesses:
         running = sum(1 for h in self._hosts.values() if h.kind == kind and h.state != "gone")
         limit = self._limits.get(kind)
         if limit is not None and running >= limit:
-            raise ProviderError(
-                f"local: there are {running} machines of type {kind}, which is the limit"
-            )
+            raise ProviderError(f"local: the limit of {running} machines of type {kind} is reached")
         if self._backoff.waits(kind):
             raise ProviderError(
-                f"local: agents of type {kind} end before they answer: trying again later"
+                f"local: agents of type {kind} exit before responding: retrying later"
             )
         name = f"n-{self._next}"
         self._next += 1
@@ -131,7 +133,7 @@ class LocalProcesses:
         _see_off(process, time.monotonic() + _END_S)
 
     def close(self, within_s: float = _END_S) -> None:
-        """Ends the agents, and within so many seconds those that do not end by themselves."""
+        """Stops the agents, and kills those that do not exit within the timeout."""
         due = time.monotonic() + within_s
         for process in self._processes.values():
             process.terminate()
@@ -157,7 +159,7 @@ class LocalProcesses:
 
 
 def _see_off(process: subprocess.Popen[bytes], due: float) -> None:
-    # Its standard input stays open: its end would be a second signal, which ends an agent at once.
+    # Keep standard input open: closing it would send a second signal, which aborts the agent.
     try:
         process.wait(max(0.0, due - time.monotonic()))
     except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""Makes the planner's price list from apache-libcloud's pricing file."""
+"""Builds the planner's price list from apache-libcloud's pricing file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from edgesdk.planner.prices import PricedType, PriceList, price_list_text
 
 REGIONS = ("us-east-1", "us-west-2", "eu-west-1", "eu-central-1")
 TYPES = (
-    # Those of the paper, and what one would rent today.
+    # The CAM2 paper's instance types, and their current equivalents.
     *("m4.xlarge", "m4.2xlarge", "c4.xlarge", "c4.2xlarge", "r3.xlarge", "r3.2xlarge"),
     *("c5.xlarge", "c5.2xlarge", "c6g.xlarge", "c6i.xlarge", "c6i.2xlarge", "c7g.xlarge"),
     *("c7i.xlarge", "m5.xlarge", "m6g.xlarge", "m6i.xlarge", "m7g.xlarge", "r5.xlarge"),
@@ -27,8 +27,8 @@ _MIB = 1 << 20
 def fetch_prices() -> PriceList:
     """Downloads the prices that libcloud's project publishes daily.
 
-    Raises NetworkUnavailable where it cannot be had, ProviderError where libcloud is not there or
-    the file is not what it was.
+    Raises NetworkUnavailable if the download fails, and ProviderError if libcloud is missing or the
+    file format has changed.
     """
     try:
         import libcloud.pricing
@@ -45,8 +45,8 @@ def fetch_prices() -> PriceList:
             document = json.loads(file.read_bytes())
         except Exception as error:  # libcloud lets out whatever its HTTP library and it raise
             raise NetworkUnavailable(
-                f"{url} does not give prices ({type(error).__name__}); the previous prices stay "
-                f"in force"
+                f"cannot get prices from {url} ({type(error).__name__}); the previous prices "
+                "remain in use"
             ) from None
     return price_list_of(document, f"apache-libcloud's published pricing.json ({url})")
 
@@ -85,6 +85,6 @@ def price_list_of(document: Mapping[str, Any], source: str) -> PriceList:
         )
     updated = document.get("updated")
     if not types or not isinstance(updated, (int, float)):
-        raise ProviderError(f"{source}: it has no EC2 prices with a date")
+        raise ProviderError(f"{source}: contains no dated EC2 prices")
     date = datetime.fromtimestamp(updated, timezone.utc).strftime("%Y-%m-%d")
     return PriceList(date=date, source=f"{source}; EC2, Linux, on demand", types={"ec2": types})

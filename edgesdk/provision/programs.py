@@ -1,4 +1,4 @@
-"""Brings programs to machines before they run them."""
+"""Deploys programs to machines before their streams are assigned."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from edgesdk.runtime.programs import CHUNK_BYTES, PackedProgram, pack_program
 
 
 class ProgramSender:
-    """Puts programs on machines by requests. Not thread-safe.
+    """Deploys programs to machines. Not thread-safe.
 
-    told: what people should know, such as a machine that takes none.
+    *told* receives warnings, such as for a machine that does not accept programs.
     """
 
     def __init__(self, ask: Ask, told: Callable[[str], None] = lambda words: None) -> None:
@@ -21,10 +21,11 @@ class ProgramSender:
         self._refused: set[tuple[str, int]] = set()
 
     def send(self, machine: tuple[str, int], app: str) -> str:
-        """Returns what *machine* calls the application *app*, which it has then.
+        """Deploys the application *app* to *machine*, and returns its name there.
 
-        Where its owner does not allow programs it is what this machine calls it: the file must be
-        there. Raises EdgeError where the machine does not answer, or *app* cannot be packed.
+        If that machine does not allow programs, the local name is returned, and the file must
+        already exist there. Raises EdgeError if the machine does not respond or *app* cannot be
+        packed.
         """
         if app not in self._packed:
             self._packed[app] = pack_program(app)
@@ -42,6 +43,6 @@ class ProgramSender:
                 raise
             if machine not in self._refused:
                 self._refused.add(machine)
-                self._told(f"{error}; {app} has to be there")
+                self._told(f"{error}; {app} must already be installed on that machine")
             return app
         return packed.address

@@ -1,4 +1,4 @@
-"""Defines where machines come from: existing nodes, processes of this machine, clouds."""
+"""The interface of machine providers: existing nodes, local processes and clouds."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import Any, Literal, Protocol
 from edgesdk.capture.clock import Backoff
 
 Ask = Callable[[tuple[str, int], str, Any], Any]
-"""Address, verb and body to a node's answer; raises EdgeError. Called from several threads."""
+"""Sends (address, verb, body) and returns the response, or raises EdgeError. Must be thread-safe.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """Describes a machine with an agent. *address*: of its control port, None while it is not
-    known.
+    """A machine with an agent. *address* is its control port, or None while unknown.
 
-    *state*: ``booting`` until its agent answers, then ``ready``; ``gone`` once it is known to have
-    died or been given back by somebody else.
+    *state* is ``booting`` until its agent responds, then ``ready``. It is ``gone`` once the machine
+    is known to have died or been terminated externally.
     """
 
     id: str
@@ -30,35 +30,34 @@ class Host:
 
 
 class Provider(Protocol):
-    """Defines a source of machines. Calls may take seconds; only one thread makes them at a time.
+    """A source of machines. Calls may take seconds and are made by one thread at a time.
 
-    Errors are ProviderError, and name the provider, the machine and what was refused.
+    Failures raise ProviderError, which names the provider, the machine and the failed operation.
     """
 
     name: str
     spends: bool
-    """Whether machines of it cost money."""
+    """Whether its machines cost money."""
     owns: bool
-    """Whether it starts and ends its machines; else they are there, or not."""
+    """Whether it can start and stop machines."""
 
     def hosts(self) -> Mapping[str, Host]:
         """Returns the current machines, by id."""
 
     def start(self, kind: str) -> str:
-        """Asks for a machine of the type *kind*; returns its id at once."""
+        """Requests a machine of type *kind*, and returns its id without waiting for it to boot."""
 
     def stop(self, machine: str) -> None:
-        """Gives it back; idempotent."""
+        """Terminates the machine. Idempotent."""
 
     def close(self, within_s: float = 1.6) -> None:
-        """Ends what belongs to this process, in time; machines that were rented stay."""
+        """Releases this process's resources in bounded time. Cloud instances keep running."""
 
 
 class LaunchBackoff:
-    """Tells when a machine of a type may be asked for again, after it could not be had.
+    """Exponential backoff per machine type after failed launches.
 
-    After the first failure 1 s, after each that follows twice as long, 60 s at most. *clock* gives
-    seconds. Not thread-safe.
+    The delay starts at 1 s and doubles up to 60 s. *clock* returns seconds. Not thread-safe.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

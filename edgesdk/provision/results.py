@@ -28,12 +28,14 @@ _WRITTEN_S = 30.0
 
 
 class ResultFile:
-    """Keeps results in the file *path*, pictures beside it. Raises SinkError where it cannot be
-    written. Thread-safe."""
+    """Writes results to the file *path*, with images next to it. Thread-safe.
+
+    Raises SinkError if the file cannot be written.
+    """
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        # What an earlier manager wrote, and did not live to say that it had arrived.
+        # Results that an earlier manager wrote but did not acknowledge before it exited.
         self._known = read_tail([str(path)]).keys
         self._sink = JsonLinesSink(path)
         self._sink.start()
@@ -44,19 +46,18 @@ class ResultFile:
             if key_of(record) not in self._known:
                 self._sink.put(record)
         if not self._sink.flush(_WRITTEN_S):
-            raise SinkError(f"results wait to be written: {self._sink.stats().last_error}")
+            raise SinkError(f"results are waiting to be written: {self._sink.stats().last_error}")
 
     def close(self) -> None:
         self._sink.close()
 
 
 class ResultProvider:
-    """Provides the machines of *source*, and fetches their results while they are there.
+    """A :class:`~edgesdk.provision.provider.Provider` that also fetches results from *source*.
 
-    jobs: names of applications in the machines' assignments. keep: gets each result once, or again
-    where this process ended before the machine knew of it. A machine is given back after its last
-    results were fetched, or have not come for 10 s. Implements
-    :class:`~edgesdk.provision.provider.Provider`.
+    *jobs* names the applications in the machines' assignments. *keep* receives each result once, or
+    again if this process exited before acknowledging it. A machine is terminated after its last
+    results are fetched, or after 10 s without them.
     """
 
     def __init__(self, source: Provider, ask: Ask, jobs: Sequence[str], keep: Keep) -> None:
@@ -67,7 +68,7 @@ class ResultProvider:
         self._fetching = threading.Lock()
         self._stop = threading.Event()
         self.discarded: dict[tuple[str, str], int] = {}
-        """By machine and job: results that a machine gave up, for want of room."""
+        """Results discarded for lack of space, by machine and job."""
         self._thread = threading.Thread(target=self._run, name="results", daemon=True)
         self._thread.start()
 
@@ -85,7 +86,7 @@ class ResultProvider:
         self._source.stop(machine)
 
     def close(self, within_s: float = 1.6) -> None:
-        """Fetches what is there, for half of the time at most, and closes the source."""
+        """Fetches the remaining results for up to half of the timeout, then closes the source."""
         end = time.monotonic() + within_s
         self._stop.set()
         for host in self._hosts.values():
@@ -93,8 +94,10 @@ class ResultProvider:
         self._source.close(max(0.1, end - time.monotonic()))
 
     def fetch(self, host: Host, until_s: float) -> None:
-        """Fetches the results that wait on *host*, until *until_s* of the monotonic clock at most.
-        What goes wrong is logged, and fetched the next time."""
+        """Fetches the pending results of *host* until *until_s* on the monotonic clock.
+
+        Errors are logged, and the results are fetched on the next call.
+        """
         if host.state != "ready" or host.address is None:
             return
         if not self._fetching.acquire(timeout=max(0.0, until_s - time.monotonic())):

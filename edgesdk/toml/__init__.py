@@ -1,4 +1,4 @@
-"""Reads files that people write: bounded and decoded, TOML or JSON, into structs."""
+"""Reads user-written TOML and JSON files into structs, with size and encoding checks."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ __all__ = ["TOMLDecodeError", "loads", "read_text"]
 
 
 def read_text(path: str | Path, *, most_mib: int, expected: str) -> str:
-    """Reads the UTF-8 text in the file at *path*, lines ended by a newline alone.
+    """Reads the UTF-8 file at *path*, normalizing line endings.
 
-    Raises ConfigError, which says that *expected* is, where it cannot be read, has over *most_mib*
-    MiB, or is no text.
+    Raises ConfigError, which mentions *expected*, if the file is unreadable, larger than *most_mib*
+    MiB, or not text.
     """
     try:
         with Path(path).open("rb") as file:

@@ -1,4 +1,4 @@
-"""Finds the line of each key in TOML or JSON text, and what is nested too deeply."""
+"""Finds the line number of each key in TOML or JSON text, and detects excessive nesting."""
 
 from __future__ import annotations
 
@@ -181,7 +181,7 @@ def deep_key_at(text: str) -> int | None:
     """Returns where in *text*, TOML or not, a key of more than MAX_LEVELS parts begins."""
     if all(line.count(".") < MAX_LEVELS for line in text.split("\n")):
         return None
-    for token in _TOKEN.finditer(text):  # what looks like a key may stand in a string
+    for token in _TOKEN.finditer(text):  # a string may contain text that resembles a key
         if token["deep"]:
             return token.start()
     return None

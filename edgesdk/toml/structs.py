@@ -1,9 +1,9 @@
-"""Converts TOML or JSON text to a msgspec struct, and finds every mistake at once.
+"""Converts TOML or JSON text to a msgspec struct and reports all errors at once.
 
-A mistake names file, line, field, value and what was expected: the ``description`` in the field's
-``msgspec.Meta``, or what msgspec says where there is none. Tables become structs, or dicts by name,
-and arrays of tables tuples of structs; whatever a field's type is made of otherwise is msgspec's to
-convert. The parsers give values without places, which :mod:`edgesdk.toml.places` finds.
+Each error gives the file, line, field, value and expected form. The expected form is the
+``description`` in the field's ``msgspec.Meta``, or msgspec's own message if there is none. Tables
+become structs or dicts, and arrays of tables become tuples of structs. msgspec converts all other
+types. The parsers do not report positions, so :mod:`edgesdk.toml.places` finds the line numbers.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ _SURROGATE = re.compile(r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _LONG_NUMBER = re.compile(r"[0-9_]{4000}")
 _SHOWN_CHARACTERS = 80
 _TOO_DEEP = "nested too deeply: expected tables of keys"
-_MOST_MISTAKES = 100  # nobody reads more, and a file may have millions
+_MOST_MISTAKES = 100  # a file could produce millions
 
 
 class Mistakes:
-    """Collects what is wrong with *file*, in the order of its *lines*; of very many, some."""
+    """Collects a bounded number of errors in *file*, ordered by its *lines*."""
 
     def __init__(self, file: str, lines: dict[KeyPath, int]) -> None:
         self._file = file
@@ -53,13 +53,13 @@ class Mistakes:
         self.add(path, f"{dotted(path)} = {shown(value)}: expected {expected}")
 
     def raise_any(self) -> None:
-        """Raises ConfigError with all of them, one a line, if there are any."""
+        """Raises ConfigError with one line per error, if there are any."""
         if not self._found:
             return
         self._found.sort(key=lambda item: item[0])
         lines = [text for _, text in self._found]
         if len(lines) >= _MOST_MISTAKES:
-            lines.append(f"{self._file}: there may be more mistakes than these {len(lines)}")
+            lines.append(f"{self._file}: there may be more errors than these {len(lines)}")
         raise ConfigError("\n".join(lines))
 
 
@@ -73,12 +73,12 @@ def read_struct(
     look: Callable[[dict[str, Any], Mistakes], None] | None = None,
     form: Literal["toml", "json"] = "toml",
 ) -> T:
-    """Converts *text* to a *kind*; *file* is its name in messages.
+    """Converts *text* to an instance of *kind*. *file* is the name used in messages.
 
-    *look* adds mistakes that the document as it was written has, whatever its fields are.
-    *dec_hook* converts types that msgspec does not know; the message of a ValueError it raises
-    says what was expected. *check* adds mistakes that lie between fields, and is called once the
-    fields themselves have none. Raises ConfigError.
+    *look* adds errors found in the raw document, whether or not its fields are valid. *dec_hook*
+    converts types unknown to msgspec; the message of a ValueError that it raises describes the
+    expected form. *check* adds cross-field errors and is called only if all fields are valid.
+    Raises ConfigError.
     """
     document, lines = _parsed(text, file, form)
     mistakes = Mistakes(file, lines)
@@ -94,7 +94,7 @@ def read_struct(
 
 
 def read_document(text: str, *, file: str) -> dict[str, Any]:
-    """Returns what TOML *text* says; *file* is its name in messages. Raises ConfigError."""
+    """Parses TOML *text*. *file* is the name used in messages. Raises ConfigError."""
     return _parsed(text, file, "toml")[0]
 
 
@@ -113,7 +113,7 @@ def _parsed(
         if is_deep(document):
             raise ConfigError(f"{file}: {_TOO_DEEP}")
         if not isinstance(document, dict):
-            raise ConfigError(f"{file}:1: expected an object of keys, in braces")
+            raise ConfigError(f"{file}:1: expected a JSON object")
         if _SURROGATE.search(text):
             _refuse_half_characters(document, file)
         return document, locate(text, "json")
@@ -123,14 +123,14 @@ def _parsed(
         raise ConfigError(f"{file}:{error.lineno}: not JSON: {error.msg.lower()}") from None
     except DuplicateKey as error:
         raise ConfigError(
-            f"{file}:{error.line}: {dotted(error.path)} is there twice: expected each key once"
+            f"{file}:{error.line}: {dotted(error.path)} is defined twice: expected each key once"
         ) from None
-    except ValueError as error:  # Python's own bound on the digits of a whole number
+    except ValueError as error:  # Python's limit on the digits of an integer
         if (found := _LONG_NUMBER.search(text)) is None:
             raise
         line = _line_at(text, found.start())
         raise ConfigError(
-            f"{file}:{line}: a number of thousands of digits: expected 4300 at most"
+            f"{file}:{line}: a number has too many digits: expected at most 4300"
         ) from error
     except RecursionError:
         raise ConfigError(f"{file}:1: {_TOO_DEEP}") from None
@@ -141,13 +141,13 @@ def _line_at(text: str, at: int) -> int:
 
 
 def _refuse_half_characters(document: object, file: str) -> None:
-    """JSON may escape half of a surrogate pair, which is no character and cannot be printed."""
+    """Rejects unpaired surrogates, which JSON can escape but which cannot be printed."""
     try:
         json.dumps(document, ensure_ascii=False).encode()
     except UnicodeEncodeError as error:
         half = error.object[error.start]
         raise ConfigError(
-            f"{file}: {json.dumps(half)} is half of a character: expected both halves"
+            f"{file}: {json.dumps(half)} is an unpaired surrogate: expected both halves of the pair"
         ) from None
 
 
@@ -165,7 +165,7 @@ def dotted(path: KeyPath) -> str:
 
 
 def shown(value: object) -> str:
-    """Formats a value as TOML would write it, without credentials, cut where it is long."""
+    """Formats a value in TOML syntax, with credentials redacted and long values truncated."""
     if isinstance(value, dict):
         text = "a table"
     else:
@@ -179,7 +179,7 @@ def _quoted(value: object) -> str:
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """Returns ``did you mean "queue"?``, or the words there are."""
+    """Returns a suggestion such as ``did you mean "queue"?``, or the list of valid words."""
     words = list(known)
     close = difflib.get_close_matches(word.lower(), words, n=1, cutoff=0.6)
     if close:
@@ -197,7 +197,7 @@ def _syntax_mistake(file: str, message: str, text: str) -> str:
     lines = text.splitlines()
     source = redact(lines[line - 1].strip())[:_SHOWN_CHARACTERS] if line <= len(lines) else ""
     if what.startswith("Cannot declare"):
-        return f"{file}:{line}: {source} is there twice: expected each table once"
+        return f"{file}:{line}: {source} is defined twice: expected each table once"
     return f"{file}:{line}: not TOML: {what[:1].lower()}{what[1:]}, in: {source}"
 
 
@@ -252,7 +252,7 @@ class _Builder:
     def _one_of(
         self, value: dict[str, Any], kinds: dict[str, type[msgspec.Struct]], path: KeyPath
     ) -> Any:
-        """The struct whose tag *value* has."""
+        """Returns the struct type that matches the tag of *value*."""
         field = next(iter(kinds.values())).__struct_config__.tag_field or "type"
         tag = value.get(field)
         if isinstance(tag, str) and tag in kinds:
@@ -290,7 +290,7 @@ class _Builder:
         built = tuple(self.build(entry, inner, (*path, i)) for i, entry in enumerate(value))
         if None not in built:
             try:
-                return msgspec.convert(built, kind)  # how many there may be
+                return msgspec.convert(built, kind)  # checks the length constraints
             except msgspec.ValidationError as error:
                 self._invalid(value, kind, path, str(error))
         return built
@@ -319,7 +319,7 @@ def _fields(kind: type[msgspec.Struct]) -> dict[str, msgspec.structs.FieldInfo]:
 
 
 def _has_places(kind: Any) -> bool:
-    """Whether each value of a dict is built by itself, so that a mistake in it has its place."""
+    """Returns whether a dict's values are built one by one, so that errors get line numbers."""
     return _is_struct(kind) or get_origin(kind) is Annotated
 
 
@@ -328,12 +328,12 @@ def _is_struct(kind: Any) -> bool:
 
 
 def _bare(kind: Any) -> Any:
-    """*kind* without what it is annotated with."""
+    """Returns *kind* without its annotations."""
     return get_args(kind)[0] if get_origin(kind) is Annotated else kind
 
 
 def _tagged(kind: Any) -> dict[str, type[msgspec.Struct]]:
-    """The structs of a union by the tag that tells them apart; none if *kind* is something else."""
+    """Returns the struct types of a tagged union by tag, or nothing for any other *kind*."""
     structs = [part for part in get_args(kind) if _is_struct(part)]
     if len(structs) < 2:
         return {}
@@ -341,7 +341,7 @@ def _tagged(kind: Any) -> dict[str, type[msgspec.Struct]]:
 
 
 def _literals(kind: Any) -> tuple[Any, ...]:
-    """The words that a field takes, where it takes nothing else."""
+    """Returns the allowed strings of a field that accepts only literals."""
     if get_origin(kind) is Literal:
         return get_args(kind)
     parts = [part for part in get_args(kind) if part is not type(None)]
@@ -350,14 +350,14 @@ def _literals(kind: Any) -> tuple[Any, ...]:
 
 
 def _table_kind(kind: Any) -> Any:
-    """*kind*, or the struct in it where it is a struct or None."""
+    """Returns the struct type of an optional struct, or else *kind*."""
     structs = [part for part in get_args(kind) if _is_struct(part)]
     is_optional = len(structs) == 1 and set(get_args(kind)) == {structs[0], type(None)}
     return structs[0] if is_optional else kind
 
 
 def _description(kind: Any) -> str | None:
-    """The description in the Meta of *kind*, or of what is optional in it."""
+    """Returns the Meta description of *kind*, which may be optional."""
     if get_origin(kind) is Annotated:
         for note in get_args(kind)[1:]:
             if isinstance(note, msgspec.Meta) and note.description:
@@ -370,7 +370,7 @@ def _description(kind: Any) -> str | None:
 
 
 def _element_kind(kind: Any) -> Any:
-    """What a list's elements are, of ``tuple[X, ...]``, annotated or optional."""
+    """Returns X for ``tuple[X, ...]``, which may be annotated or optional."""
     if get_origin(kind) in (tuple, list):
         return get_args(kind)[0]
     for part in get_args(kind):

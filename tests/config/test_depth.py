@@ -67,7 +67,7 @@ def test_of_very_many_mistakes_the_first_are_told() -> None:
     lines = str(error.value).splitlines()
     assert len(lines) == 101
     assert lines[0].startswith("f.toml:1: unknown key k0 = 1")
-    assert "more mistakes" in lines[-1]
+    assert "more errors" in lines[-1]
 
 
 def test_a_name_of_megabytes_is_told_by_its_beginning() -> None:

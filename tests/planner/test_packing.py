@@ -240,7 +240,7 @@ def test_limits_that_no_split_satisfies_are_proven_so() -> None:
     ):
         plan_of(problem)
     mixed = replace(problem, classes=(StreamClass("a", 1, (6, 1)), StreamClass("b", 2, (6, 2))))
-    with pytest.raises(PlanInfeasible, match=r"1 of . find no place: 6 cpu"):
+    with pytest.raises(PlanInfeasible, match=r"1 of . cannot be placed: 6 cpu"):
         plan_of(mixed)
 
 

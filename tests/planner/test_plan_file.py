@@ -62,7 +62,7 @@ def test_json_says_the_same_as_toml() -> None:
 
 
 MISTAKES = [
-    ("count = 3", "count = -1", "p:4: streams.cars.count = -1: expected a whole number"),
+    ("count = 3", "count = -1", "p:4: streams.cars.count = -1: expected an integer"),
     ("count = 3", "count = 2.5", "p:4: streams.cars.count = 2.5"),
     ("count = 3\n", "", "p:2: [streams.cars] has no count"),
     ("count = 3", "coutn = 3", 'unknown key streams.cars.coutn = 3: did you mean "count"?'),
@@ -75,7 +75,7 @@ MISTAKES = [
         "memroy = 0.1",
         'unknown resource "memroy" in streams.cars.needs: did you mean',
     ),
-    ("target = 0.9", "target = 90", "p:1: target = 90: expected a share above 0"),
+    ("target = 0.9", "target = 90", "p:1: target = 90: expected a fraction from 0.000001 to 1"),
     ("target = 0.9", "schema = 2", "p:1: schema = 2: expected 1"),
     ("usd_per_hour = 0.2\n", "", "p:7: [machines.small] has no price"),
     ("usd_per_hour = 0.2", "usd_per_hour = -0.2", "p:9: machines.small.usd_per_hour = -0.2"),
@@ -86,7 +86,7 @@ MISTAKES = [
     ("fps = 10", 'fps = 10\nresolution = "big"', 'expected a size such as "1280x720"'),
     ("fps = 10", 'fps = 10\nmax_latency = "fast"', 'max_latency = "fast": expected a duration'),
     ("fps = 10", 'fps = 10\nmax_latency = "9ms"', "has max_latency and no place"),
-    ("fps = 10", "fps = 10\nat_most = 0", "p:4: streams.cars.at_most = 0: expected a whole"),
+    ("fps = 10", "fps = 10\nat_most = 0", "p:4: streams.cars.at_most = 0: expected an integer"),
     ("[machines.small]", '[[apart]]\nstreams = ["bus"]\n[machines.small]', "apart[0].streams[0]"),
     (
         "[machines.small]",
@@ -96,28 +96,28 @@ MISTAKES = [
     (
         "target = 0.9",
         "target = 0.9\noverload = 0.5",
-        "overload = 0.5: expected target, 0.9, or more",
+        "overload = 0.5: expected at least the target, 0.9",
     ),
-    ("cpu = 4, memory = 8", "cpu = 0", "capacity = a table: expected some of its amounts above 0"),
+    ("cpu = 4, memory = 8", "cpu = 0", "capacity = a table: expected at least one amount above 0"),
     ("memory = 8 }", "memory = 8e6 }", "expected 4,398,047 GB at most; its amounts are in GB"),
     ("usd_per_hour = 0.2", "regions = {}", "machines.small.regions = a table: expected prices"),
     ("usd_per_hour = 0.2", 'regions = { a = 1 }\nregion = "b"', "expected region or regions"),
     (
         "[machines.small]",
         '[[together]]\nstreams = ["cars"]\n[machines.small]',
-        'together[0].streams = ["cars"]: expected two names or more',
+        'together[0].streams = ["cars"]: expected at least two names',
     ),
     (
         "[machines.small]",
         '[[apart]]\nstreams = ["cars", "cars"]\n[machines.small]',
-        "expected two different names or more; at_most = 1 keeps",
+        "expected at least two different names; use at_most = 1 to separate",
     ),
     (
         "[machines.small]",
         '[[links]]\nplace = "hal"\nregion = "r"\n[machines.small]\nregion = "r"',
         'p:8: links[0].place = "hal": expected the name of a stream',
     ),
-    ("count = 3", f"count = {'9' * 5000}", "p:4: a number of thousands of digits"),
+    ("count = 3", f"count = {'9' * 5000}", "p:4: a number has too many digits"),
     ("fps = 10", "fps = nan", "p:3: streams.cars.fps = NaN: expected a number above 0"),
 ]
 
@@ -144,14 +144,14 @@ def test_a_mistake_in_json_has_its_line_too() -> None:
         "p:5: streams.a.needs.cpu = -2: expected an amount, 0 to 10^9, such as 0.5"
     ]
     assert mistakes_in('{"streams": 1,}', "json")[0].startswith("p:1: not JSON: ")
-    assert mistakes_in("[1]", "json") == ["p:1: expected an object of keys, in braces"]
+    assert mistakes_in("[1]", "json") == ["p:1: expected a JSON object"]
 
 
 JSON_MISTAKES = [
     ('"fps": null', "[streams.cars] has needs_per_fps and no fps: add one"),
-    ('"fps": 10, "fps": 20', "p:1: streams.cars.fps is there twice: expected each key once"),
-    ('"fps": 10, "program": "\\ud800"', '"\\ud800" is half of a character'),
-    ('"fps": 10, "profile": "a\\u0000b"', "expected a text without control characters"),
+    ('"fps": 10, "fps": 20', "p:1: streams.cars.fps is defined twice: expected each key once"),
+    ('"fps": 10, "program": "\\ud800"', '"\\ud800" is an unpaired surrogate'),
+    ('"fps": 10, "profile": "a\\u0000b"', "expected a string without control characters"),
     ('"fps": 10, "loads": 3', "streams.cars.loads = 3: expected a list of names"),
     ('"fps": 10, "needs_on": {"npu": 1}', "streams.cars.needs_on.npu = 1: expected amounts"),
     ('"fps": 1e999', "streams.cars.fps = Infinity: expected a number above 0"),
@@ -165,7 +165,7 @@ def test_mistakes_that_only_json_can_have_are_named_too(fps: str, told: str) -> 
     found = mistakes_in(text.replace('"fps": 10', fps), "json")
     assert any(told in line for line in found)
     if len(found) > 1:
-        assert any("streams.cars.count = []: expected a whole number" in line for line in found)
+        assert any("streams.cars.count = []: expected an integer" in line for line in found)
         assert any("[machines.small] has no price" in line for line in found)
 
 
@@ -173,7 +173,9 @@ def test_streams_in_a_place_too_far_from_every_machine_are_told_by_how_much() ->
     text = GOOD.replace("fps = 10", 'fps = 10\nplace = "hall"\nmax_latency = "10ms"')
     text += 'region = "north"\n[[links]]\nplace = "hall"\nregion = "north"\nlatency = "14ms"\n'
     problem = problem_of(read_plan_input(text, file="p", form="toml"))
-    with pytest.raises(PlanInfeasible, match=r"max_latency is 10 ms, and north, .* 4 ms too far"):
+    with pytest.raises(
+        PlanInfeasible, match=r"max_latency is 10 ms, and the nearest region, north, .* by 4 ms"
+    ):
         solve(problem, clock=time.monotonic)
 
 
@@ -215,14 +217,14 @@ def test_the_papers_scenarios_are_read_with_their_mistakes_told() -> None:
         read_scenarios(wrong, file="s.json")
     told = str(refused.value).splitlines()
     assert any("scenarios.A.cap = 9: expected a share" in line for line in told)
-    assert any("streams = -50: expected a whole number" in line for line in told)
+    assert any("streams = -50: expected an integer" in line for line in told)
     assert any('types[5] = "r3.2xlarge": expected the name of an instance' in line for line in told)
 
 
 def test_a_list_that_leaves_no_machine_is_a_mistake() -> None:
     for key in ("machines", "regions"):
         (mistake,) = mistakes_in(GOOD.replace("count = 3", f"count = 3\n{key} = []"))
-        assert mistake.startswith(f"p:5: streams.cars.{key} = []: expected a name or more")
+        assert mistake.startswith(f"p:5: streams.cars.{key} = []: expected at least one name")
 
 
 def test_texts_that_are_printed_hold_no_orders_to_a_terminal() -> None:

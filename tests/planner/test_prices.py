@@ -71,9 +71,12 @@ def test_a_plan_names_date_and_source_of_its_prices():
     ("reference", "said"),
     [
         ("c5.xlarge", "expected CLOUD:REGION/TYPE"),
-        ("ec2:us-west-2/c4.xlarge", "a region that c4.xlarge has a price in: eu-west-1, us-east-1"),
+        (
+            "ec2:us-west-2/c4.xlarge",
+            "a region in which c4.xlarge has a price: eu-west-1, us-east-1",
+        ),
         ("ec2:us-east-1/c5.xlrge", 'did you mean "c5.xlarge"'),
-        ("gce:us-east-1/n1", "a cloud of the price list"),
+        ("gce:us-east-1/n1", "a cloud in the price list"),
     ],
 )
 def test_a_reference_without_an_answer_is_a_mistake_of_its_field(reference, said):
@@ -107,7 +110,7 @@ def test_without_a_network_refreshing_says_so_and_nothing_is_lost(monkeypatch):
 
     # Port 9 of this machine: refused at once, where the real address may take a minute to fail.
     monkeypatch.setattr(libcloud.pricing, "DEFAULT_FILE_URL_S3_BUCKET", "http://127.0.0.1:9/p.json")
-    with pytest.raises(NetworkUnavailable, match="does not give prices"):
+    with pytest.raises(NetworkUnavailable, match="cannot get prices from"):
         fetch_prices()
 
 

@@ -54,20 +54,23 @@ def test_a_plan_that_holds_has_no_fault() -> None:
 @pytest.mark.parametrize(
     ("machines", "fault"),
     [
-        ((GOOD.machines[0], GOOD.machines[1]), "class c: 1 streams are placed of 2"),
-        ((*GOOD.machines, GOOD.machines[2]), "machine s2 is there twice"),
+        ((GOOD.machines[0], GOOD.machines[1]), "class c: 1 of 2 streams are placed"),
+        ((*GOOD.machines, GOOD.machines[2]), "machine s2 is listed twice"),
         ((*GOOD.machines, Machine("x", "huge", {})), "no type is named huge"),
         (
             (*GOOD.machines, Machine("s3", "small", {})),
-            "machine type small: 3 are used of at most 2",
+            "machine type small: 3 are used, but the limit is 2",
         ),
-        ((Machine("s1", "small", {"a": 2, "b": 1}), *GOOD.machines[1:]), "b may not be on a small"),
+        (
+            (Machine("s1", "small", {"a": 2, "b": 1}), *GOOD.machines[1:]),
+            "b is not allowed on type small",
+        ),
         (
             (Machine("l1", "large", {"a": 2, "b": 1, "c": 2}),),
             "2 streams of c: at most 1 may share a machine",
         ),
         ((Machine("l1", "large", {"a": 2, "b": 1}),), "a and b must not share it"),
-        ((Machine("s1", "small", {"a": 2, "c": 1}),), "cpu: 8 units are used of 7"),
+        ((Machine("s1", "small", {"a": 2, "c": 1}),), "cpu: 8 of 7 units are used"),
         ((Machine("s1", "small", {"d": 1}),), "no class is named d"),
         ((Machine("s1", "small", {"a": -1}),), "expected 1 or more"),
     ],
@@ -77,10 +80,10 @@ def test_each_broken_rule_is_told(machines: tuple[Machine, ...], fault: str) -> 
 
 
 def test_a_wrong_cost_and_a_claim_without_proof_are_told() -> None:
-    assert any("costs 5000" in f for f in verify(PROBLEM, replace(GOOD, microusd=4000)))
-    assert any("says optimal" in f for f in verify(PROBLEM, replace(GOOD, status="optimal")))
+    assert any("machines cost 5000" in f for f in verify(PROBLEM, replace(GOOD, microusd=4000)))
+    assert any("marked optimal" in f for f in verify(PROBLEM, replace(GOOD, status="optimal")))
     over = replace(GOOD, bound_microusd=6000)
-    assert any("is over the cost" in f for f in verify(PROBLEM, over))
+    assert any("exceeds the cost" in f for f in verify(PROBLEM, over))
 
 
 def test_streams_that_must_share_are_followed_one_by_one() -> None:

@@ -140,7 +140,9 @@ def profile_of(*sizes):
 
 def test_a_resolution_that_was_not_measured_needs_two_that_were():
     assert profile_of((640, 360), (1280, 720)).predict(10, 960, 540).basis == "interpolated"
-    with pytest.raises(UsageError, match=r"960x540 was not measured \(640x360 was\).*--camera"):
+    with pytest.raises(
+        UsageError, match=r"960x540 was not measured \(only 640x360 was\).*--camera"
+    ):
         profile_of((640, 360)).predict(10, 960, 540)
 
 

@@ -89,7 +89,10 @@ def test_the_plan_says_whose_figures_it_counts_with(figures):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (("fps = 5", "fps = 0"), r"npu\.toml:7: figures\[0\]\.fps = 0: expected a rate above 0"),
+        (
+            ("fps = 5", "fps = 0"),
+            r"npu\.toml:7: figures\[0\]\.fps = 0: expected a frame rate above 0",
+        ),
         (("source =", "sauce ="), "source"),
         (('"640x360"\nfps = 5', '"big"\nfps = 5'), r"resolution = \"big\": expected a size"),
     ],

@@ -34,7 +34,7 @@ def test_before_an_hour_begins_that_is_not_covered_machines_must_stop_the_deares
 
 @pytest.mark.parametrize("usd", [-1.0, float("nan"), float("inf")])
 def test_a_budget_that_means_nothing_is_refused(usd):
-    with pytest.raises(UsageError, match="a budget of"):
+    with pytest.raises(UsageError, match="invalid budget"):
         Budget(usd)
 
 

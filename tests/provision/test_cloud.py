@@ -88,7 +88,7 @@ def test_a_machine_that_ends_as_it_began_is_not_replaced_at_once(cloud, driver):
     name = cloud.start("small")
     next(node for node in driver.list_nodes() if node.name == name).state = "terminated"
     assert cloud.hosts()[name].state == "gone"
-    with pytest.raises(ProviderError, match=f"{name}: .* terminated: trying again later"):
+    with pytest.raises(ProviderError, match=f"{name}: .* terminated: retrying later"):
         cloud.start("small")
 
 
@@ -117,7 +117,7 @@ def test_a_machine_that_is_not_to_be_had_is_asked_for_seldom_and_with_one_certif
     with pytest.raises(ProviderError, match="create_node: division by zero"):
         cloud.start("small")
     for _ in range(5):
-        with pytest.raises(ProviderError, match="trying again later"):
+        with pytest.raises(ProviderError, match="retrying later"):
             cloud.start("small")
     cloud._backoff = LaunchBackoff(lambda: 1e9)  # an hour later
     with pytest.raises(ProviderError, match="division by zero"):

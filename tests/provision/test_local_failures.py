@@ -32,14 +32,14 @@ def test_an_agent_that_ends_as_it_starts_is_told_with_its_last_words_and_tried_s
         source = LocalProcesses(tmp_path, {"box": 5}, backoff=backoff)
         try:
             first = gone(source, source.start("box"))
-            assert "its process ended with code " in first.reason
+            assert "its process exited with code " in first.reason
             assert str(port) in first.reason  # why, in the agent's own words
-            with pytest.raises(ProviderError, match="end before they answer"):
+            with pytest.raises(ProviderError, match="exit before responding"):
                 source.start("box")
             now[0] += 1.05  # the first wait is a second
             gone(source, source.start("box"))
             now[0] += 1.05  # the second is longer
-            with pytest.raises(ProviderError, match="end before they answer"):
+            with pytest.raises(ProviderError, match="exit before responding"):
                 source.start("box")
         finally:
             source.close()
