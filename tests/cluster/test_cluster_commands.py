@@ -56,7 +56,8 @@ def test_people_are_told_what_to_do_next(run, tmp_path):
     _, _, said = run("add", "cam1", folder=tmp_path / "home")
     assert '[cluster] bundle = "FILE"' in said
     _, _, said = run("remove", "cam1", "--offline", folder=tmp_path / "home")
-    assert "until one is told, all still trust the old certificate" in said
+    assert "(--offline)" in said
+    assert "trust the old certificate" in said
 
 
 @pytest.mark.parametrize(

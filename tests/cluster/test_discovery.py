@@ -82,7 +82,7 @@ def test_a_network_that_knows_no_multicast_is_told_once(cluster, looking, monkey
     monkeypatch.setattr(discovery, "_Session", fails)
     looking(cluster.credentials(1))
     wait_for(lambda: len(tries) > 3, "that it is tried again")
-    assert caplog.text.count("Protocol not available; [cluster] seeds work all the same") == 1
+    assert caplog.text.count("Protocol not available; use [cluster] seeds instead") == 1
 
 
 def test_the_record_says_nothing_but_version_id_cluster_and_port(cluster):

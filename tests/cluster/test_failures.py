@@ -209,7 +209,7 @@ def test_a_member_that_answers_nonsense_is_left_out_and_the_log_stays_short(
         # As many may be under way as a node has connections for calls to a peer.
         assert babbler.groups <= link_to(busy, "babbler")["misbehaved"] + 4
     assert not failed(busy)
-    assert 1 <= busy.log().count("babbler: unreadable answer") <= 3
+    assert 1 <= busy.log().count("babbler: malformed response") <= 3
     check_ledgers(cluster)
 
 

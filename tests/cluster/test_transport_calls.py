@@ -204,7 +204,7 @@ def test_a_bug_behind_the_transport_fails_its_group_only(origin, peer):
 def test_another_node_at_the_address_is_never_sent_anything(origin, peer):
     failure = Call(origin, There("node-9", peer.there.address), number=9).failure()
     assert (failure.reason, failure.sent) == ("identity", False)
-    assert "node-2 answers" in failure.message
+    assert "connected to node-2" in failure.message
     assert 9 not in peer.ran()
 
 

@@ -216,7 +216,7 @@ def test_the_papers_scenarios_are_read_with_their_mistakes_told() -> None:
     with pytest.raises(ConfigError) as refused:
         read_scenarios(wrong, file="s.json")
     told = str(refused.value).splitlines()
-    assert any("scenarios.A.cap = 9: expected a share" in line for line in told)
+    assert any("scenarios.A.cap = 9: expected a fraction above 0" in line for line in told)
     assert any("streams = -50: expected an integer" in line for line in told)
     assert any('types[5] = "r3.2xlarge": expected the name of an instance' in line for line in told)
 

@@ -70,7 +70,7 @@ def test_what_a_machine_cannot_do_moves_with_its_state_and_a_slow_camera_moves_n
         # Of what fits beside neither, the stateless goes first, then one of the others.
         assert live.migrations <= 2
         (moved,) = [c for c in ("a", "b") if any(f"busy/{c}: n-1" in words for words in told)]
-        assert any("state of busy moved too" in words for words in told), told
+        assert any("migrated the state of busy" in words for words in told), told
         there = tmp_path / "agents" / where[f"busy/{moved}"]
         first, *_ = wait_for(lambda: results(there, moved), f"a result of {moved}")
         assert first["outputs"]["busy"]["frames"] > 5
