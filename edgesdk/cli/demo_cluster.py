@@ -87,7 +87,7 @@ class DemoCluster:
     def poll(self) -> None:
         """Updates :attr:`newest` and :attr:`reachable` from all nodes."""
         self.reachable = set()
-        with suppress(EdgeError):  # nobody answers
+        with suppress(EdgeError):  # no node responds
             members = {member.node: member for member in self._status.collect().members}
             self.newest |= members
             self.reachable = set(members)

@@ -73,7 +73,7 @@ SCENES = (
     Scene("street", "quiet, then a spike", "bikes.mp4", (1.2, 2.2), (640, 272), 400, 4, spike=True),
     Scene("crossing", "always busy", "bikes.mp4", (3.1, 5.4), (640, 272), 300, 0),
     Scene("hall", "quiet", "carphone.mp4", (0, 4), (352, 288), 200, 4),
-    Scene("garden", "quiet, nobody there", "bigbuckbunny.mp4", (0, 4), (640, 360), 150, 5),
+    Scene("garden", "quiet, no people", "bigbuckbunny.mp4", (0, 4), (640, 360), 150, 5),
 )
 
 

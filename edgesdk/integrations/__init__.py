@@ -1,1 +1,1 @@
-"""Protocols by which other systems send pictures in, or get results."""
+"""Integrations with NVRs and Home Assistant: detection APIs and status reporting."""

@@ -1,7 +1,7 @@
-"""Runs detections that other programs ask for, on this node or on a peer.
+"""Runs detection requests from external clients, locally or on a peer.
 
-An integration turns a request of its protocol into a picture and a deadline, and gets one answer.
-From here on the picture is a frame group like those of the node's own cameras: the same balancer,
+An integration converts a request into an image and a deadline, and receives exactly one answer. The
+image then becomes a frame group like those of the node's own cameras, with the same load balancing,
 models, fairness and accounting.
 """
 
@@ -30,23 +30,25 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# For the way from the device to the client's socket.
+# Time reserved for delivering the result from the device to the client's socket.
 _WAY_BACK_NS = 5_000_000
-# Frigate asks for nothing while nothing moves.
+# Long, because Frigate sends no requests while there is no motion.
 _GONE_NS = 3600 * 1_000_000_000
 _REASONS = {
-    "failed": "the model broke: see edgesdk's log",
-    "loading": "the model is being loaded; try again in a few seconds",
-    "busy": "no box had time for it",
+    "failed": "the model failed: see edgesdk's log",
+    "loading": "the model is loading; try again in a few seconds",
+    "busy": "no node had capacity",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Tells how one detection ended: with *detections*, or with the *reason* why there are none.
+    """The result of one request: *detections*, or the *reason* why there are none.
 
-    reason: one of those that :class:`~edgesdk.snapshot.PoolView` counts; why: the same for people.
-    node: who computed it, empty for this node. took_ns: from the request to the answer.
+    reason: one of the values that :class:`~edgesdk.snapshot.PoolView` counts.
+    why: the reason as a readable message.
+    node: the peer that computed the result; empty for this node.
+    took_ns: the time from request to answer.
     """
 
     detections: Detections | None
@@ -58,7 +60,7 @@ class Answer:
 
 @dataclass(slots=True)
 class _Client:
-    """Counts the requests of one client: each ends as answered or as nothing, by reason."""
+    """Request counters of one client: answered, or empty by reason."""
 
     model: str = ""
     answered: int = 0
@@ -68,11 +70,11 @@ class _Client:
 
 
 class DetectionService:
-    """Gives pictures of other programs to *node*'s cluster, or to its own executors. Thread-safe.
+    """Submits images from external clients to *node*'s cluster or its local executors. Thread-safe.
 
-    node: started, and not stopped before this. weight: the share of each client, beside the
-    applications of the node's own cameras. Each client has a share of its own, so that one that
-    asks too much takes nothing from the others.
+    node: must be running for the lifetime of this service.
+    weight: each client's scheduling weight, relative to the node's applications. Every client has
+    its own share, so one that sends too much does not starve the others.
     """
 
     def __init__(self, node: Node, *, weight: float = 1.0) -> None:
@@ -80,19 +82,19 @@ class DetectionService:
         self._lock = threading.Lock()
         self._models: dict[str, KnownModel] = {}
         self._errors: dict[str, str] = {}
-        self._worked: set[str] = set()  # digests of models that some box has answered with
+        self._worked: set[str] = set()  # digests of models that have produced a result on any node
         self._clients: dict[str, _Client] = {}
         self.gone: Counter[str] = Counter()
-        """What clients that have gone were answered with nothing for, by reason."""
+        """Empty responses of disconnected clients, by reason."""
         self.given_up = ""
-        """Why a client asks for nothing any more, until one is served again; empty where none."""
+        """Why a client has stopped sending requests, until one is served again; otherwise empty."""
         self.no_default = ""
-        """Why there is no model for clients that name none; empty while it is being fetched."""
+        """Why the default model is unavailable; empty while it is still downloading."""
 
     def load(self, card: ModelCard) -> None:
-        """Makes *card* usable by :meth:`detect`: loads it here, in a thread of its own.
+        """Loads *card* locally in a background thread, for use by :meth:`detect`.
 
-        What is asked meanwhile goes to peers that have it, or ends as ``loading``.
+        Until it is loaded, requests go to peers that have the model or end as ``loading``.
         """
         with self._lock:
             if card.digest in self._models:
@@ -121,7 +123,7 @@ class DetectionService:
         return any(known.digest == card.digest for one in executors for known in one.models())
 
     def problems(self) -> list[str]:
-        """Returns why models that were asked for cannot run on this node."""
+        """Returns the errors of requested models that failed to load on this node."""
         with self._lock:
             return list(self._errors.values())
 
@@ -136,12 +138,14 @@ class DetectionService:
         score: float | None = None,
         tiles: bool = False,
     ) -> None:
-        """Finds objects in *picture* by the model *card*, which :meth:`load` was given.
+        """Detects objects in *picture* with the model *card*, which was passed to :meth:`load`.
 
-        client: who asks; its requests share fairly with those of others. deadline_ns: when the
-        answer is of use at the latest, of ``time.monotonic_ns()``. done: called once, soon after
-        that at the latest, from another thread; it must not block. score: the lowest that counts;
-        default: what the card says. tiles: split a large image into overlapping tiles.
+        client: the requester's name, used for fair scheduling.
+        deadline_ns: the latest useful time for the answer, on the ``time.monotonic_ns()`` clock.
+        done: called exactly once, from another thread, at the latest shortly after the deadline. It
+        must not block.
+        score: the minimum confidence; the card's by default.
+        tiles: split a large image into overlapping tiles.
         """
         began = time.monotonic_ns()
         with self._lock:
@@ -175,13 +179,14 @@ class DetectionService:
             self._node.inference.submit(one)
 
     def refuse(self, client: str, reason: str) -> None:
-        """Counts a request of *client* that :meth:`detect` was not given: ``malformed``,
-        ``loading``, ``failed`` or ``no model``."""
+        """Counts a request that was rejected before :meth:`detect`. *reason* is ``malformed``,
+        ``loading``, ``failed`` or ``no model``.
+        """
         with self._lock:
             self._counts(client).nothing[reason] += 1
 
     def clients(self) -> list[ClientView]:
-        """Returns who has asked within the last hour; forgets others."""
+        """Returns the clients that were active in the last hour, and drops the others."""
         with self._lock:
             gone = time.monotonic_ns() - _GONE_NS
             for name in [name for name, c in self._clients.items() if c.asked_ns < gone]:
@@ -198,7 +203,7 @@ class DetectionService:
             ]
 
     def _counts(self, client: str) -> _Client:
-        """Holds the lock."""
+        """The caller must hold the lock."""
         counts = self._clients.setdefault(client, _Client())
         counts.asked_ns = time.monotonic_ns()
         return counts

@@ -1,10 +1,10 @@
-"""Serves Frigate's ``zmq`` detector, so that this cluster detects for a video recorder.
+"""A server for Frigate's ``zmq`` detector.
 
-The protocol is that of Frigate's ``frigate/detectors/plugins/zmq_ipc.py``: a REQ socket sends a
-JSON header and a tensor, and waits 200 ms for 20 rows of class, score, ymin, xmin, ymax, xmax. It
-forgives little: a late answer costs a new handshake of up to 30 s, one of another shape ends
-Frigate. So whatever happens, an answer of the right shape is sent in time; where nothing could be
-detected it is empty, and the cause is counted and logged, since the protocol has no word for it.
+The protocol is defined by ``frigate/detectors/plugins/zmq_ipc.py``. A REQ socket sends a JSON
+header and a tensor, then waits 200 ms for 20 rows of class, score, ymin, xmin, ymax, xmax. A late
+response causes a new handshake of up to 30 s, and a response of the wrong shape crashes Frigate.
+The server therefore always responds in time and in the right shape. The protocol has no error
+responses, so a failure is sent as an empty result, and its cause is counted and logged.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _MAX_MODEL_BYTES = 512 << 20
 _MAX_HEADER_BYTES = 4096
 _MAX_SIDE = 4096
 _DTYPES = ("uint8", "int8", "float16", "float32")
-# A client that was silent for so long has gone, or connected anew: its place is free.
+# A client that is idle for this long has disconnected or reconnected, so its name is reused.
 _IDLE_NS = 30_000_000_000
 _TELL_NS = 60_000_000_000
 
@@ -67,23 +67,24 @@ class _Header(msgspec.Struct):
 
 @dataclass(slots=True)
 class _Client:
-    """One REQ socket: at most one request of it waits for an answer."""
+    """One REQ socket, which has at most one outstanding request."""
 
     name: str
     model: str = ""
     seen_ns: int = 0
     answered_ns: int = 0
-    waiting: int = 0  # the number of its request; 0 for none
-    bytes_as_floats: bool = False  # its floats go up to 255, not to 1
-    slow: bool = False  # its last answer may have come too late: it connects anew then
+    waiting: int = 0  # the outstanding request's number; 0 for none
+    bytes_as_floats: bool = False  # float tensors range up to 255 instead of 1
+    slow: bool = False  # the last response may have been late, causing a reconnect
 
 
 class FrigateServer:
-    """Answers Frigate's requests from a thread of its own.
+    """Serves Frigate's requests from a dedicated thread.
 
-    endpoints: ZeroMQ addresses, ``tcp://127.0.0.1:5555`` or ``ipc:///tmp/cache/zmq_detector``.
-    answer_s: when the empty answer is sent at the latest, in seconds after a request came; it must
-    be less than the client's ``request_timeout_ms``.
+    endpoints: ZeroMQ addresses, such as ``tcp://127.0.0.1:5555`` or
+    ``ipc:///tmp/cache/zmq_detector``.
+    answer_s: seconds after a request at which an empty response is sent. It must be less than the
+    client's ``request_timeout_ms``.
     """
 
     def __init__(
@@ -108,18 +109,18 @@ class FrigateServer:
         self._wake.setblocking(False)
         self._woken.setblocking(False)
         self._sockets: list[Any] = []
-        self._empty_ns: dict[int, int] = {}  # until when no request waited, by socket
+        self._empty_ns: dict[int, int] = {}  # by socket: the last time its queue was empty
         self._thread = threading.Thread(target=self._run, name="frigate", daemon=True)
 
     def start(self) -> None:
-        """Listens for Frigate. Raises UsageError where an endpoint is taken or cannot be used."""
+        """Starts listening. Raises UsageError if an endpoint is in use or invalid."""
         import zmq
 
         context: Any = zmq.Context.instance()
         for endpoint in self._endpoints:
             router = context.socket(zmq.ROUTER)
             router.setsockopt(zmq.LINGER, 0)
-            router.setsockopt(zmq.ROUTER_MANDATORY, 1)  # says that a client has gone
+            router.setsockopt(zmq.ROUTER_MANDATORY, 1)  # sending to a disconnected client raises
             router.setsockopt(zmq.MAXMSGSIZE, _MAX_MODEL_BYTES)
             router.setsockopt(zmq.RCVHWM, 64)
             self._sockets.append(router)
@@ -132,7 +133,7 @@ class FrigateServer:
                 self._close_sockets()
                 raise UsageError(
                     f"cannot listen for Frigate on {endpoint}: {error.strerror or error}; "
-                    "another program has it, or name another address with --frigate"
+                    "stop the program that uses it, or choose another address with --frigate"
                 ) from None
         if (card := self._models.last_card()) is not None:
             self._service.load(card)
@@ -145,12 +146,12 @@ class FrigateServer:
             self._thread.join(2)
 
     def _finish(self, work: Callable[[], object]) -> None:
-        """Has the server's own thread do *work*. Any thread."""
+        """Schedules *work* on the server's thread. Thread-safe."""
         self._finished.append(work)
         self._ring()
 
     def _ring(self) -> None:
-        with contextlib.suppress(OSError):  # it is awake already, or has ended
+        with contextlib.suppress(OSError):  # already awake, or closed
             self._wake.send(b"\0")
 
     def _close_sockets(self) -> None:
@@ -177,8 +178,7 @@ class FrigateServer:
             if self._woken.fileno() in ready:
                 self._woken.recv(4096)
             for number, router in enumerate(self._sockets):
-                # What is due goes out before the next request is looked at: on a busy machine that
-                # takes its time.
+                # Send due responses first: reading the next request is slow on a busy machine.
                 while self._finished:
                     self._finished.popleft()()
                 self._send_overdue()
@@ -202,8 +202,8 @@ class FrigateServer:
         try:
             self._take(at, [frame.buffer for frame in frames[2:]])
         except Exception:
-            # Whatever a client sends: it gets an answer, and the others are served.
-            log.exception("a request of Frigate's met a bug in edgesdk")
+            # Even after a bug, this client needs a response and the others must be served.
+            log.exception("internal error while handling a request from Frigate")
             self._reply(at, _NOTHING)
 
     def _take(self, at: tuple[int, bytes], frames: Sequence[memoryview]) -> None:
@@ -214,7 +214,7 @@ class FrigateServer:
                 raise msgspec.ValidationError("no header")
             header = msgspec.json.decode(frames[0], type=_Header)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            self._refuse(at, client, "malformed", f"a request of Frigate's cannot be read: {error}")
+            self._refuse(at, client, "malformed", f"a request from Frigate cannot be read: {error}")
             return
         name = header.model_name
         if header.model_request:
@@ -226,11 +226,11 @@ class FrigateServer:
         elif header.model_data:
             client.model = name
             data = frames[1] if len(frames) > 1 else b""
-            # That may take seconds, and others wait for this thread.
+            # Storing may take seconds, which would block the other clients.
             work = partial(self._store_model, at, name, data)
             threading.Thread(target=work, name="frigate-model", daemon=True).start()
         else:
-            # A busy machine may have let it wait, and the client has been counting since.
+            # The request may have been queued, and the client's timeout is already running.
             came = max(self._empty_ns[at[0]], client.answered_ns)
             self._detect(at, client, header, frames, came + self._answer_ns)
 
@@ -240,18 +240,18 @@ class FrigateServer:
         self._reply(at, _NOTHING)
 
     def _store_model(self, at: tuple[int, bytes], name: str, data: memoryview | bytes) -> None:
-        """On a thread of its own."""
+        """Runs in its own thread."""
         try:
             received = self._models.store(name, bytes(data))
         except Exception as error:
             if not isinstance(error, EdgeError):
-                log.exception("a model of Frigate's met a bug in edgesdk")
+                log.exception("internal error while storing a model from Frigate")
             self._finish(partial(self._refuse_model, at, str(error)))
         else:
             self._finish(partial(self._take_model, at, name, received))
 
     def _refuse_model(self, at: tuple[int, bytes], why: str) -> None:
-        """Frigate asks for nothing after that, until it is started again."""
+        """Rejects a model. Frigate then sends no requests until it is restarted."""
         self._service.given_up = f"Frigate has given up until it is restarted: {why}"
         self._reply_json(at, model_saved=False, model_loaded=False)
 
@@ -260,8 +260,8 @@ class FrigateServer:
         try:
             self._models.keep(name, received)
         except EdgeError as error:
-            log.warning("Frigate has to send %s again after a restart: %s", name, error)
-        log.info("Frigate's model %s has come", name)
+            log.warning("Frigate must upload %s again after a restart: %s", name, error)
+        log.info("received the model %s from Frigate", name)
         self._reply_json(at, model_saved=True, model_loaded=True)
 
     def _detect(
@@ -274,7 +274,9 @@ class FrigateServer:
     ) -> None:
         if deadline <= time.monotonic_ns():
             client.slow = True
-            why = "Frigate got an empty answer: this machine was too busy to read its request"
+            why = (
+                "Frigate received an empty response: this machine was too busy to read its request"
+            )
             self._refuse(at, client, "busy", why)
             return
         try:
@@ -297,26 +299,26 @@ class FrigateServer:
         )
 
     def _card(self, client: _Client, form: InputForm) -> ModelCard:
-        """The card of what *client* asks for, which begins to load if it is new.
+        """Returns the card of *client*'s model, and starts loading it if necessary.
 
-        A client that did not introduce itself to this process, because it outlived the last one,
-        means the model that came last.
+        A client that outlived the previous server process has made no handshake with this one. It
+        is assumed to use the most recent model.
         """
         name = client.model or next(reversed(self._models.names()), "")
         if name not in self._models:
-            raise UsageError(f"Frigate has sent no model {name}; it does so when it starts")
+            raise UsageError(f"Frigate has sent no model {name}; restart Frigate to upload it")
         card = self._models.card(name, form)
         self._service.load(card)
         return card
 
     def _done(self, at: tuple[int, bytes], number: int, form: InputForm, answer: Answer) -> None:
-        """On a thread of the node."""
+        """Runs in one of the node's threads."""
         if answer.detections is None:
-            self._tell(answer.reason, f"Frigate got an empty answer: {answer.why}")
+            self._tell(answer.reason, f"Frigate received an empty response: {answer.why}")
         self._finish(partial(self._answer, at, number, rows_of(answer, form)))
 
     def _answer(self, at: tuple[int, bytes], number: int, rows: bytes) -> bool:
-        """Answers request *number*, unless that was done; returns whether it was not."""
+        """Responds to request *number*. Returns False if it was already answered."""
         client = self._clients.get(at)
         if client is None or client.waiting != number:
             return False
@@ -329,7 +331,7 @@ class FrigateServer:
         while self._deadlines and self._deadlines[0][0] <= time.monotonic_ns():
             _, number, at = heapq.heappop(self._deadlines)
             if self._answer(at, number, _NOTHING):
-                self._tell("late", "Frigate got an empty answer: no node was done in time")
+                self._tell("late", "Frigate received an empty response: no node finished in time")
 
     def _client(self, at: tuple[int, bytes], now: int) -> _Client:
         client = self._clients.get(at)
@@ -338,15 +340,16 @@ class FrigateServer:
                 del self._clients[old]
             client = self._clients[at] = _Client(self._name_of_before() or self._free_name())
         elif not client.name:
-            client.name = self._free_name()  # it was slow, but has not gone
+            client.name = self._free_name()  # it was slow but did not reconnect
         client.seen_ns, client.slow = now, False
         return client
 
     def _name_of_before(self) -> str:
-        """Takes the name of a detector that waited in vain and most likely connects anew; empty
-        where there is none.
+        """Takes over the name of a detector that timed out and is probably reconnecting. Returns an
+        empty string if there is none.
 
-        ZeroMQ does not tell who has gone, and under load each would leave a name a second.
+        ZeroMQ does not report disconnects, so under load each detector would otherwise leave a
+        stale name behind every second.
         """
         slow = [client for client in self._clients.values() if client.slow]
         if not slow:
@@ -370,8 +373,8 @@ class FrigateServer:
         try:
             self._sockets[at[0]].send_multipart([at[1], b"", body], zmq.NOBLOCK)
         except zmq.ZMQError as error:
-            log.debug("a client of Frigate's has gone: %s", error)
-            self._clients.pop(at, None)  # it may have connected anew: its name is free
+            log.debug("a Frigate client has disconnected: %s", error)
+            self._clients.pop(at, None)  # frees the name for its reconnect
 
     def _tell(self, cause: str, words: str) -> None:
         """Logs *words* once a minute for each *cause*."""
@@ -384,9 +387,10 @@ class FrigateServer:
 
 
 def _socket_file(endpoint: str) -> Path | None:
-    """The file of an ``ipc://`` endpoint, whose folder is made; None for other endpoints.
+    """Returns the path of an ``ipc://`` endpoint and creates its directory; None for other
+    endpoints.
 
-    ZeroMQ takes such a file over without a word, so whoever answers there is asked first.
+    ZeroMQ silently replaces an existing socket file, so this first checks for a listener.
     """
     if not endpoint.startswith("ipc://"):
         return None
@@ -394,13 +398,14 @@ def _socket_file(endpoint: str) -> Path | None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with socket.socket(socket.AF_UNIX) as probe:
         if path.exists() and probe.connect_ex(os.fspath(path)) == 0:
-            raise OSError(98, "another program answers there")
+            raise OSError(98, "another program is listening there")
     return path
 
 
 def _give_to_owner(file: Path) -> None:
-    """Lets the owner of the socket's folder connect, and nobody else: the recorder may be another
-    user than this node."""
+    """Restricts the socket to the owner of its directory, because the NVR may run as another
+    user.
+    """
     file.chmod(0o600)
     folder = file.parent.stat()
     if os.geteuid() == 0 and folder.st_uid != 0:
@@ -410,9 +415,9 @@ def _give_to_owner(file: Path) -> None:
 def _picture(
     header: _Header, frames: Sequence[memoryview], client: _Client
 ) -> tuple[NDArray[np.uint8], InputForm]:
-    """The picture ``[height, width, 3]`` of a tensor, and what its client made of it.
+    """Returns a tensor's image ``[height, width, 3]`` and the client's input format.
 
-    Frigate makes floats by dividing bytes by 255, or not at all, so the bytes come back exactly.
+    Frigate's floats are bytes, optionally divided by 255, so the conversion back is exact.
     """
     shape = header.shape
     if shape is None or header.dtype not in _DTYPES:
@@ -422,17 +427,17 @@ def _picture(
     height, width = shape[2:] if first else shape[1:3]
     came = len(frames[1]) if len(frames) > 1 else 0
     if shape[0] != 1 or 3 not in (shape[1], shape[3]) or came != dtype.itemsize * math.prod(shape):
-        raise UsageError(f"Frigate sent {came} bytes for one picture of shape {list(shape)}")
+        raise UsageError(f"Frigate sent {came} bytes for one image of shape {list(shape)}")
     rows = np.frombuffer(frames[1], dtype).reshape(
         (3 * height, width) if first else (height, 3 * width)
     )
     scale = 1
     if dtype.kind == "f":
         rows = rows.astype(np.float32, copy=False)
-        # A dark picture does not tell; one that was brighter did. Every eighth row is enough.
+        # A dark image does not reveal the range, so remember it. Every eighth row is enough.
         client.bytes_as_floats = client.bytes_as_floats or float(rows[::8].max()) > 1.0
         scale = 1 if client.bytes_as_floats else 255
-        # Rounds and saturates, a hundred times as fast as numpy's steps for it.
+        # Rounds and saturates in one step, about 100 times as fast as numpy.
         rows = cv2.convertScaleAbs(rows, alpha=scale)
     pixels = rows.view(np.uint8)
     if first:
@@ -445,7 +450,7 @@ def _picture(
 
 
 def rows_of(answer: Answer, form: InputForm) -> bytes:
-    """Returns what Frigate reads: ``[20, 6]`` float32 of class, score, ymin, xmin, ymax, xmax."""
+    """Encodes Frigate's response: ``[20, 6]`` float32 of class, score, ymin, xmin, ymax, xmax."""
     found = answer.detections
     if found is None or not len(found):
         return _NOTHING

@@ -1,7 +1,7 @@
-"""Keeps the models that Frigate sends, and writes their model cards.
+"""Stores the models that Frigate uploads, and generates their model cards.
 
-Frigate says with each frame what decoding it expects (``model_type``), and nothing about tensors;
-the cards written here give what Frigate's own detectors give for such a file.
+Each request names the expected decoding (``model_type``) but does not describe the output tensors.
+The generated cards reproduce the results of Frigate's own detectors for that type.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 _BACKENDS = {".onnx": ["onnxruntime", "openvino"], ".tflite": ["litert", "openvino"]}
-# What Frigate's detectors use: frigate/util/model.py.
+# The thresholds of Frigate's detectors, from frigate/util/model.py.
 _THIN = {"score": 0.4, "iou": 0.4, "max_detections": 20, "agnostic": True}
 _THINNED = {"score": 0.4, "max_detections": 20}
 MODEL_TYPES: dict[str, dict[str, Any]] = {
@@ -54,7 +54,7 @@ MODEL_TYPES: dict[str, dict[str, Any]] = {
 
 
 class InputForm(NamedTuple):
-    """Describes the tensor that a client sends. scale: 255 if its floats are in [0, 1], else 1."""
+    """The tensor format that a client sends. scale: 255 if its floats are in [0, 1], else 1."""
 
     model_type: str
     height: int
@@ -65,7 +65,7 @@ class InputForm(NamedTuple):
 
 
 class ReceivedModel(msgspec.Struct):
-    """Names a file that a client sent, and the card that was used last."""
+    """An uploaded model file and its most recently used card."""
 
     sha256: str
     suffix: str
@@ -73,9 +73,10 @@ class ReceivedModel(msgspec.Struct):
 
 
 class FrigateModels:
-    """Stores received model files below the cache by SHA-256, and registers a card for each use.
+    """Stores uploaded model files in the cache by SHA-256, and registers a card for each input
+    format. The files persist across restarts.
 
-    Not thread-safe but for :meth:`store`. They are there again after a restart.
+    Only :meth:`store` is thread-safe.
     """
 
     def __init__(self, registry: ModelRegistry) -> None:
@@ -89,10 +90,10 @@ class FrigateModels:
             raw = self._index.read_bytes()[: 1 << 20]
             found = msgspec.json.decode(raw, type=dict[str, ReceivedModel])
         except (OSError, msgspec.DecodeError):
-            found = {}  # they are sent again
+            found = {}  # Frigate uploads them again
         for name, received in found.items():
             file = self._file(received)
-            with suppress(OSError):  # it is sent again, as is one that was damaged since
+            with suppress(OSError):  # a missing or corrupt file is uploaded again
                 if hashlib.sha256(file.read_bytes()).hexdigest() == received.sha256:
                     self._received[name] = received
                 else:
@@ -105,21 +106,21 @@ class FrigateModels:
         return len(self._received)
 
     def names(self) -> list[str]:
-        """Returns the names of the files that are here, the one used or sent last as the last."""
+        """Returns the names of the stored files, most recently used or uploaded last."""
         return list(self._received)
 
     def store(self, name: str, data: bytes) -> ReceivedModel:
-        """Writes the file *name* with these bytes, and tries whether a runtime can read it. Any
-        thread; may take seconds.
+        """Writes the model file *name* and checks that a runtime can read it. Thread-safe; may take
+        seconds.
 
-        Raises ModelInvalid for a damaged file, or one of a kind that no backend here reads from one
-        file alone; and ModelError where it cannot be written.
+        Raises ModelInvalid if the file is corrupt or its format needs more than one file, and
+        ModelError if it cannot be written.
         """
         suffix = Path(name).suffix.lower()
         if suffix not in _BACKENDS:
             raise ModelInvalid(
-                f"Frigate sent {name!r}: only .onnx and .tflite files are whole in one file; "
-                "set such a model's path in Frigate's configuration"
+                f"Frigate sent {name!r}, but only single-file .onnx and .tflite models are "
+                "supported; set the path of such a model in Frigate's configuration"
             )
         received = ReceivedModel(hashlib.sha256(data).hexdigest(), suffix)
         target = self._file(received)
@@ -133,24 +134,23 @@ class FrigateModels:
                     why = str(error).replace(str(target), name)
                     raise ModelInvalid(f"Frigate's model {name} is damaged: {why}") from None
                 except EdgeError:
-                    pass  # it lacks an operator, say: another box may have it
+                    pass  # such as an unsupported operator; a peer may support it
         return received
 
     def keep(self, name: str, received: ReceivedModel) -> None:
-        """Remembers what :meth:`store` wrote as the file *name*. Raises ModelError."""
+        """Records the result of :meth:`store` under *name*. Raises ModelError."""
         self._received.pop(name, None)
         self._received[name] = received
         self._write_index()
 
     def card(self, name: str, form: InputForm) -> ModelCard:
-        """Returns the card of the file *name* for tensors of *form*, written and registered if new.
+        """Returns the card of the file *name* for tensors of *form*, creating it if necessary.
 
-        Raises ModelInvalid for a model type that is unknown, CardError where file and type do not
-        fit.
+        Raises ModelInvalid for an unknown model type, and CardError if the file does not match it.
         """
         found = self._cards.get((name, form))
         if found is None:
-            received = self._received[name] = self._received.pop(name)  # the last one used is last
+            received = self._received[name] = self._received.pop(name)  # move to the end
             path = self._write_card(name, received, form)
             found = self._cards[name, form] = self._registry.add(path)
             received.card = str(path)
@@ -158,12 +158,13 @@ class FrigateModels:
         return found
 
     def last_card(self) -> ModelCard | None:
-        """Returns the card that was used last before a restart, to be loaded at once; others wait
-        for their first frame, since somebody may have tried many."""
+        """Returns the most recently used card, for preloading after a restart. Other models load on
+        their first request, because the user may have tried many.
+        """
         from edgesdk.models.card import load_card
 
         used = [received.card for received in self._received.values() if received.card]
-        with suppress(EdgeError):  # the first frame has it written again
+        with suppress(EdgeError):  # the first request regenerates it
             return load_card(used[-1]) if used else None
         return None
 
@@ -177,8 +178,8 @@ class FrigateModels:
         decode = MODEL_TYPES.get(form.model_type)
         if decode is None:
             raise ModelInvalid(
-                f"Frigate asks for the model type {form.model_type!r}; known are: "
-                f"{', '.join(MODEL_TYPES)}"
+                f"Frigate requested the unsupported model type {form.model_type!r}; supported "
+                f"types: {', '.join(MODEL_TYPES)}"
             )
         size = [form.height, form.width]
         image: dict[str, Any] = {

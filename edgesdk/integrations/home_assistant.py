@@ -1,8 +1,8 @@
-"""Shows the pool, and what applications count, in Home Assistant by its MQTT discovery.
+"""Publishes the pool's status and the applications' counts to Home Assistant by MQTT discovery.
 
-One retained message describes the device and its entities, one topic has their values. Home
-Assistant shows them without any configuration; when this process dies, the broker says so by the
-last will, and every entity becomes unavailable.
+One retained message describes the device and its entities, and one topic carries their values, so
+Home Assistant needs no configuration. If this process dies, the MQTT last will marks every entity
+as unavailable.
 
 https://www.home-assistant.io/integrations/mqtt/#device-discovery-payload
 """
@@ -36,12 +36,12 @@ _MEASURED = {"p": "sensor", "stat_cla": "measurement"}
 _ENTITIES: dict[str, dict[str, Any]] = {
     "blind": {
         "p": "binary_sensor",
-        "name": "Detection is blind",
+        "name": "Detection unavailable",
         "dev_cla": "problem",
         "val_tpl": "{{ 'ON' if value_json.blind else 'OFF' }}",
         "json_attr_tpl": "{{ {'reason': value_json.blind} | tojson }}",
     },
-    "boxes": {**_MEASURED, "name": "Boxes present", "ic": "mdi:server-network"},
+    "boxes": {**_MEASURED, "name": "Nodes online", "ic": "mdi:server-network"},
     "load": {**_MEASURED, "name": "Load", "unit_of_meas": "%", "ic": "mdi:gauge"},
     "detections": {
         **_MEASURED,
@@ -51,13 +51,13 @@ _ENTITIES: dict[str, dict[str, Any]] = {
     },
     "in_time": {
         **_MEASURED,
-        "name": "Answers in time",
+        "name": "Responses in time",
         "unit_of_meas": "%",
         "ic": "mdi:timer-check-outline",
     },
     "skipped": {
         "p": "sensor",
-        "name": "Skipped",
+        "name": "Empty responses",
         "stat_cla": "total_increasing",
         "ic": "mdi:image-off-outline",
     },
@@ -65,10 +65,12 @@ _ENTITIES: dict[str, dict[str, Any]] = {
 
 
 class HomeAssistant:
-    """Publishes *snapshot* at the broker *url* every ten seconds, from a thread of its own.
+    """Publishes *snapshot* to the broker at *url* every ten seconds, from a dedicated thread.
 
-    url: ``mqtt://[user:password@]host[:port]``, or ``mqtts://``; UsageError for a wrong one. A
-    broker that is away is tried for ever. node: names the device. snapshot: the node now.
+    url: ``mqtt://[user:password@]host[:port]`` or ``mqtts://``. Raises UsageError if it is invalid.
+    An unreachable broker is retried indefinitely.
+    node: the device's name.
+    snapshot: returns the node's current state.
     """
 
     def __init__(self, url: str, node: str, snapshot: Callable[[], NodeSnapshot]) -> None:
@@ -95,7 +97,7 @@ class HomeAssistant:
         self._thread = threading.Thread(target=self._run, name="home-assistant", daemon=True)
 
     def start(self) -> None:
-        """Connects, and goes on for as long as it takes. Raises SinkError without paho-mqtt."""
+        """Connects in the background. Raises SinkError if paho-mqtt is not installed."""
         try:
             from paho.mqtt.client import Client, MQTTv311
             from paho.mqtt.enums import CallbackAPIVersion
@@ -120,14 +122,14 @@ class HomeAssistant:
         self._thread.start()
 
     def problem(self) -> str:
-        """Returns why nobody hears now what is published; empty while somebody does."""
+        """Returns why publishing currently fails, or an empty string if it works."""
         client = self._client
         if client is None or client.is_connected():
             return ""
         return f"the MQTT broker {self._target} {self._problem or 'does not answer'}"
 
     def close(self) -> None:
-        """Says that this node is offline, and ends. Idempotent."""
+        """Publishes the offline state and disconnects. Idempotent."""
         self._closing = True
         self._wake.set()
         if self._thread.is_alive():
@@ -142,12 +144,12 @@ class HomeAssistant:
 
     def _run(self) -> None:
         while not self._closing:
-            self._wake.wait(_PERIOD_S)  # or until there is a connection
+            self._wake.wait(_PERIOD_S)  # woken early by a new connection
             self._wake.clear()
             try:
                 self._publish()
             except Exception:
-                log.exception("Home Assistant could not be told how the pool is")
+                log.exception("cannot publish the status to Home Assistant")
 
     def _publish(self) -> None:
         client = self._client
@@ -185,7 +187,7 @@ class HomeAssistant:
         if "blind" in found:
             found["blind"]["json_attr_t"] = f"{self._topic}/state"
         for name in state["outputs"]:
-            # The name may change in signs that an id cannot have.
+            # The checksum separates names that differ only in characters that an id cannot have.
             key = f"{re.sub(r'[^a-zA-Z0-9]+', '_', name)}_{zlib.crc32(name.encode()):08x}"
             found[key] = {
                 **_MEASURED,
@@ -193,7 +195,7 @@ class HomeAssistant:
                 "uniq_id": f"{self._id}_{key}",
                 "val_tpl": f"{{{{ value_json.outputs[{json.dumps(name)}] }}}}",
             }
-        # Home Assistant removes an entity of which only the platform is left.
+        # A component with only a platform tells Home Assistant to remove the entity.
         gone = {key: {"p": "sensor"} for key in (self._announced or {}) if key not in found}
         return found | gone
 
@@ -202,18 +204,18 @@ class HomeAssistant:
             self._warn(f"refuses the connection: {reason}")
             return
         self._problem = ""
-        log.info("Home Assistant is told by %s how the pool is", self._target)
+        log.info("publishing to Home Assistant through %s", self._target)
         client.subscribe(_STATUS, qos=1)
         self._announce_again()
 
     def _warn(self, problem: str) -> None:
-        """Logs *problem* once: it is tried again every half minute."""
+        """Logs *problem* only when it changes, because the connection is retried every 30 s."""
         if problem != self._problem:
             self._problem = problem
-            log.warning("Home Assistant is told nothing: %s", self.problem())
+            log.warning("cannot publish to Home Assistant: %s", self.problem())
 
     def _heard(self, client: Client, _data: Any, message: Any) -> None:
-        # Home Assistant says when it has started, and may have forgotten all.
+        # After a restart, Home Assistant may have lost the discovery message.
         if message.topic == _STATUS and message.payload == b"online":
             self._announce_again()
 

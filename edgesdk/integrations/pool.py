@@ -1,4 +1,4 @@
-"""Watches the boxes that detect for other programs, and counts how well these are served."""
+"""Monitors the detector pool: node status, throughput and empty responses."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ log = logging.getLogger(__name__)
 
 AskBoxes = Callable[[Sequence[str]], Sequence[BoxView]]
 _PERIOD_S = 1.0
-_RECENT = 10  # periods that rates are means of
+_RECENT = 10  # periods over which rates are averaged
 _MINUTE = 60
-_SHORT = 0.8  # of what is possible: who asks for more and loses some has too few boxes
+_SHORT = 0.8  # losing requests above this fraction of capacity means too few nodes
 
 
 class _Moment(NamedTuple):
-    """Holds the counts since the start at one time."""
+    """Cumulative counters at one point in time."""
 
     at_s: float
     answered: Mapping[str, int]
@@ -37,16 +37,17 @@ class _Moment(NamedTuple):
 
 
 class PoolMonitor:
-    """Looks at *node* and its peers every second, from a thread of its own.
+    """Polls *node* and its peers every second from a dedicated thread.
 
-    service: counts who asks. boxes: asks the peers to have the models with these
-    digests, and what they can do; may block for a second. None: it is alone.
+    service: provides the client counters.
+    boxes: asks the peers to load the models with the given digests and returns their status. It may
+    block for a second. None if there is no cluster.
     """
 
     def __init__(self, node: Node, service: DetectionService, boxes: AskBoxes | None) -> None:
         self._node, self._service, self._boxes = node, service, boxes
         self.unheard: Callable[[], str] = str
-        """Tells why Home Assistant does not hear of the pool."""
+        """Returns why publishing to Home Assistant fails."""
         self._moments: deque[_Moment] = deque(maxlen=_MINUTE + 1)
         self._known: dict[str, BoxView] = {}
         self._view = PoolView()
@@ -54,16 +55,16 @@ class PoolMonitor:
         self._thread = threading.Thread(target=self._run, name="pool", daemon=True)
 
     def start(self) -> None:
-        """Begins to look; :meth:`view` is whole from the first look on."""
+        """Starts polling. :meth:`view` is complete when this returns."""
         self.look()
         self._thread.start()
 
     def close(self) -> None:
-        """Looks no more. Does not wait. Idempotent."""
+        """Stops polling without waiting. Idempotent."""
         self._stop.set()
 
     def view(self) -> PoolView:
-        """Returns what was seen last. Any thread; never blocks."""
+        """Returns the latest status. Thread-safe; never blocks."""
         return self._view
 
     def _run(self) -> None:
@@ -95,7 +96,7 @@ class PoolMonitor:
             models[client.model] += latest[client.name] + unanswered[client.name] + 1
         model = max(models, key=models.__getitem__, default="")
         possible = sum(_possible(box, model) for box in boxes)
-        # A model that is being loaded, or a box that has just gone, is no lack of boxes.
+        # Losses from a loading model or a node that just left do not indicate low capacity.
         short = lost > 0 and (answered + lost) / seconds > _SHORT * possible
         before, self._view = (
             self._view,
@@ -118,7 +119,7 @@ class PoolMonitor:
         _log_changes(before, self._view)
 
     def _remember(self, found: Sequence[BoxView]) -> None:
-        """Keeps boxes that have gone, with the figures that they had."""
+        """Updates the peers. Nodes that have left stay listed with their last figures."""
         present = {box.name: box for box in found}
         for name, before in self._known.items():
             box = present.get(name)
@@ -128,8 +129,10 @@ class PoolMonitor:
         self._known = present
 
     def _blind(self, boxes: Sequence[BoxView], model: str, *, silent: bool) -> str:
-        """Returns why nothing is detected with *model*. silent: there were requests in the last
-        seconds, and none of them got an answer."""
+        """Returns why detection with *model* is unavailable, or an empty string.
+
+        silent: there were recent requests, and none of them was answered.
+        """
         if self._service.given_up:
             return self._service.given_up
         if not model or any(_possible(box, model) for box in boxes):
@@ -137,26 +140,26 @@ class PoolMonitor:
             return (why or "none of the last requests was answered") if silent else ""
         if any(model in box.loading for box in boxes):
             return f"the model {model} is being loaded"
-        return "; ".join(self._service.problems()) or f"no box has the model {model}"
+        return "; ".join(self._service.problems()) or f"no node has the model {model}"
 
 
 def _log_changes(before: PoolView, now: PoolView) -> None:
     if before.boxes:
         were, are = ({b.name for b in view.boxes if not b.away} for view in (before, now))
-        together = "one box detects" if len(are) == 1 else f"{len(are)} boxes detect"
+        together = "1 node online" if len(are) == 1 else f"{len(are)} nodes online"
         for name in sorted(are - were):
             log.info("%s has joined: %s", name, together)
         for name in sorted(were - are):
-            log.warning("%s is away: %s", name, together)
+            log.warning("%s is offline: %s", name, together)
     known = {client.name for client in before.clients}
     for client in now.clients:
         if client.name not in known:
-            log.info("%s asks for detections", client.name)
+            log.info("new client: %s", client.name)
     if now.blind != before.blind:
         if now.blind:
-            log.warning("detection is blind: %s", now.blind)
+            log.warning("detection is unavailable: %s", now.blind)
         else:
-            log.info("detection works")
+            log.info("detection is available")
 
 
 def _possible(box: BoxView, model: str) -> float:
@@ -164,7 +167,7 @@ def _possible(box: BoxView, model: str) -> float:
 
 
 def _one_more(boxes: Sequence[BoxView], model: str) -> dict[str, float]:
-    """Returns what the boxes that are here do a second at most, by their devices."""
+    """Returns the best detections per second among the known nodes, by device combination."""
     found: dict[str, float] = {}
     for box in boxes:
         kind = " + ".join(box.devices)
@@ -174,7 +177,7 @@ def _one_more(boxes: Sequence[BoxView], model: str) -> dict[str, float]:
 
 
 def _grown(now: Mapping[str, int], before: Mapping[str, int]) -> Counter[str]:
-    """Returns by how much each count has grown; one that began again counts from its beginning."""
+    """Returns the increase of each counter. A counter that was reset counts from zero."""
     return Counter(
         {k: n - before.get(k, 0) if n >= before.get(k, 0) else n for k, n in now.items()}
     )

@@ -1,4 +1,4 @@
-"""Starts what ``[serve]`` of a node's configuration asks for, beside a node that runs."""
+"""Starts the servers that ``[serve]`` configures, next to a running node."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ log = logging.getLogger(__name__)
 
 
 class IntegrationServers:
-    """Serves *node* to other programs as *config* says. Close it before the node is stopped.
+    """Serves *node* to external clients as set in *config*. Close it before stopping the node.
 
-    boxes: see :class:`PoolMonitor`. Raises UsageError where an address is taken or a
-    URL is wrong; then nothing goes on running.
+    boxes: see :class:`PoolMonitor`. Raises UsageError, leaving nothing running, if an address is in
+    use or a URL is invalid.
     """
 
     def __init__(self, node: Node, config: ServeConfig, *, boxes: AskBoxes | None = None) -> None:
@@ -35,7 +35,7 @@ class IntegrationServers:
         self.pool = PoolMonitor(node, self.detection, boxes)
         self._node, self._config = node, config
         self._default: ModelCard | None = None
-        self._why_none = "the model is still being fetched; try again in a minute"
+        self._why_none = "the model is still downloading; try again in a minute"
         self._closed = threading.Event()
         self._closing = ExitStack()
         with ExitStack() as failed:
@@ -82,9 +82,10 @@ class IntegrationServers:
         return self._default
 
     def _fetch_default(self) -> None:
-        """Fetches and loads the model for clients that name none, for as long as it takes.
+        """Downloads and loads the default model, retrying indefinitely.
 
-        Clients store no values here, so a fallback serves only until the preferred model arrives.
+        No outputs are stored for clients, so a fallback can serve until the preferred model
+        arrives.
         """
         pause = 5.0
         while True:
@@ -100,7 +101,7 @@ class IntegrationServers:
                 if not obtained.fallback:
                     return
             except EdgeError as error:
-                why = f"model {self._config.model} cannot be had: {error}"
+                why = f"model {self._config.model} is not available: {error}"
                 if why != self._why_none:
                     log.warning("%s", why)
                 self._why_none = why
@@ -111,7 +112,7 @@ class IntegrationServers:
 
 
 def _serve_http(app: ASGIApp, listen: str) -> Any:
-    """Serves *app* in a thread; returns what stops it."""
+    """Serves *app* in a thread and returns a function that stops it."""
     import uvicorn
 
     host, _, port = listen.rpartition(":")
@@ -119,10 +120,10 @@ def _serve_http(app: ASGIApp, listen: str) -> Any:
         listener = socket.create_server((host, int(port)), backlog=64)
     except OSError as error:
         raise UsageError(
-            f"cannot listen on {listen}: {error.strerror}; another program has it (CodeProject.AI?)"
-            ": stop it, or choose another address"
+            f"cannot listen on {listen}: {error.strerror}; stop the program that uses it (such "
+            "as CodeProject.AI), or choose another address"
         ) from None
-    # For all connections. Or an answer's body waits 40 ms for the acknowledgement of its head.
+    # Inherited by connections. Without it, the body waits 40 ms for the ACK of the headers.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     server = uvicorn.Server(
         uvicorn.Config(

@@ -11,11 +11,11 @@ from edgesdk.runtime.request import MAX_GROUP, ImageRegion, Outcome, Request
 
 
 class TiledRequest:
-    """Holds the ``parts`` of *request*: frame groups of tiles of *image*, each of which may run on
-    another node.
+    """Splits *request* into ``parts``: frame groups of tiles of *image*, which may run on different
+    nodes.
 
-    *model_size* is the width and height of the model's input. ``request.done`` is called once: with
-    the merged detections, or with the outcome of the first part that has none. Thread-safe.
+    *model_size* is the width and height of the model's input. ``request.done`` is called once, with
+    the merged detections or with the outcome of the first part that fails. Thread-safe.
     """
 
     def __init__(self, request: Request, image: ImageRegion, model_size: tuple[int, int]) -> None:

@@ -1,1 +1,1 @@
-"""Serves cameras on a map, programs to run on them, and results to take home."""
+"""The portal: a website for selecting cameras, running programs and downloading results."""

@@ -1,7 +1,7 @@
-"""Accounts: who may do what, passwords, sessions and tokens.
+"""Accounts, roles, passwords, sessions and API tokens.
 
-Kept are hashes only. An account is made without a password: a link that is used once lets its owner
-choose one, the first admin too.
+Only hashes of secrets are stored. Every account, including the first admin, is created without a
+password, and its owner sets one through a single-use link.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from edgesdk.portal.throttle import SignInThrottle
 __all__ = ["GUEST", "ROLES", "Accounts", "User"]
 
 ROLES = ("viewer", "runner", "author", "admin")
-"""Each may what those before it may. *viewer* looks; *runner* starts programs; *author* imports
-public cameras and uploads scripts; *admin* does the rest."""
+"""Each role includes the previous ones. A *viewer* reads, a *runner* starts jobs, an *author*
+imports public cameras and uploads scripts, and an *admin* can do everything.
+"""
 
 _SESSION_S = 14 * 86400
 _LEAST_PASSWORD = 10
@@ -35,9 +36,12 @@ _WRONG = "name or password is wrong"
 
 
 class User(msgspec.Struct, frozen=True):
-    """Describes who asks. *most_cameras*: those of one job, and of all running ones together.
-    *most_usd*: what the jobs of 30 days may cost, by the price of rented machines; None: any sum.
-    *tag*: there are no cameras for this user but those that have it; empty: all."""
+    """An authenticated user.
+
+    most_cameras: the limit on cameras across all running jobs.
+    most_usd: the limit on job costs per 30 days, at cloud prices; None for no limit.
+    tag: restricts the user to cameras with this tag; empty for all cameras.
+    """
 
     id: int | None
     name: str
@@ -51,7 +55,7 @@ class User(msgspec.Struct, frozen=True):
 
 
 GUEST = User(None, "guest", "runner", 100)
-"""Who opens a demo without signing in."""
+"""The user of a demo portal who has not signed in."""
 
 
 class Accounts:
@@ -69,7 +73,7 @@ class Accounts:
         return self._database
 
     def invite_first(self) -> str:
-        """Returns the secret with which the first admin signs up; empty where there is one."""
+        """Returns the first admin's invitation secret, or an empty string if an admin exists."""
         query = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
         if self._database.read.execute(query).fetchone():
             return ""
@@ -95,21 +99,21 @@ class Accounts:
                 {"name": name, **settings},
             )
         except sqlite3.IntegrityError:
-            raise PortalError(f"there is an account {name!r} already") from None
+            raise PortalError(f"the account {name!r} already exists") from None
         return self.invite(done.lastrowid or 0)
 
     def invite(self, user: int) -> str:
-        """Returns a secret with which the owner of an account chooses a new password, once."""
+        """Returns a single-use secret with which the account's owner sets a new password."""
         secret = secrets.token_urlsafe(24)
         self._change(user, "invitation = ?", _hash(secret))
         return secret
 
     def invite_named(self, name: str) -> str:
-        """Does as :meth:`invite` for the account *name*. Raises PortalError where there is none."""
+        """Like :meth:`invite`, by account name. Raises PortalError if there is no such account."""
         found = self._database.read.execute("SELECT id FROM user WHERE name = ?", [name]).fetchone()
         if found is None:
             known = ", ".join(user["name"] for user in self.listed())
-            raise PortalError(f"there is no account {name!r}; there are: {known}", status=404)
+            raise PortalError(f"there is no account {name!r}; accounts: {known}", status=404)
         return self.invite(found[0])
 
     def accept(self, secret: str, password: str) -> str:
@@ -119,7 +123,7 @@ class Accounts:
         """
         if len(password) < _LEAST_PASSWORD:
             raise PortalError(
-                f"the password is short: expected {_LEAST_PASSWORD} characters or more"
+                f"the password is too short: expected at least {_LEAST_PASSWORD} characters"
             )
         hashed = _scrypt(password, os.urandom(16))
         with self._database.write() as rows:
@@ -129,16 +133,18 @@ class Accounts:
                 [hashed, _hash(secret)],
             ).fetchone()
             if found is None:
-                raise PortalError("this link has been used, or a newer one was made", status=403)
+                raise PortalError(
+                    "this link has already been used, or was replaced by a newer one", status=403
+                )
             rows.execute("DELETE FROM session WHERE user = ?", [found[0]])
         with self._lock:
             self._throttle.reset(found[0])
         return self._begin(found[0], hashed)
 
     def sign_in(self, name: str, password: str, client: str) -> str:
-        """Returns the secret of a new session.
+        """Checks the password and returns the secret of a new session.
 
-        client: the address that asks; empty where clients cannot be told apart. Raises PortalError,
+        client: the client's address; empty if clients cannot be distinguished. Raises PortalError,
         with status 429 after too many wrong passwords (see :class:`SignInThrottle`).
         """
         found = self._database.read.execute(
@@ -149,7 +155,7 @@ class Accounts:
             if not self._throttle.admit(account, client[:64], time.monotonic()):
                 raise PortalError("too many wrong passwords: try again in an hour", status=429)
         known = found["password"] if found and found["password"] else _NOBODY
-        # As slow for a name that nobody has.
+        # Hash for unknown names too, so that timing does not reveal which accounts exist.
         if not hmac.compare_digest(_scrypt(password, known[:16]), known) or known is _NOBODY:
             raise PortalError(_WRONG, status=403)
         with self._lock:
@@ -157,7 +163,7 @@ class Accounts:
         return self._begin(found["id"], known)
 
     def of_session(self, secret: str) -> User | None:
-        """Returns whose session it is; the guest, if there may be one, without a session."""
+        """Returns the session's user. Without a valid session, returns the guest or None."""
         row = self._database.read.execute(
             "SELECT user.* FROM session JOIN user ON user.id = user WHERE session.id = ? "
             "AND expires > ?",
@@ -166,7 +172,7 @@ class Accounts:
         return _user(row) if row else self._guest
 
     def of_token(self, token: str) -> User | None:
-        """Returns whose token it is."""
+        """Returns the user of an API token, or None."""
         row = self._database.read.execute("SELECT * FROM user WHERE token = ?", [_hash(token)])
         found = row.fetchone()
         return _user(found) if found else None
@@ -175,7 +181,7 @@ class Accounts:
         self._database.read.execute("DELETE FROM session WHERE id = ?", [_hash(secret)])
 
     def new_token(self, user: int) -> str:
-        """Returns a token for programs, which replaces the one before."""
+        """Creates an API token, replacing the previous one."""
         token = secrets.token_urlsafe(32)
         self._change(user, "token = ?", _hash(token))
         return token
@@ -254,7 +260,7 @@ class Accounts:
 
 def _check_name(name: str) -> None:
     if not re.fullmatch(r"[^\s\x00-\x1f]{1,64}", name):
-        raise PortalError(f"the name {name[:70]!r}: expected 1 to 64 characters without blanks")
+        raise PortalError(f"the name {name[:70]!r}: expected 1 to 64 characters without spaces")
 
 
 def _checked(**settings: Any) -> dict[str, Any]:
@@ -265,7 +271,9 @@ def _checked(**settings: Any) -> dict[str, Any]:
     if not 0 <= settings.get("most_cameras", 0) <= 1_000_000:
         raise PortalError(f"most_cameras {settings['most_cameras']}: expected 0 to 1000000")
     if most_usd is not None and not 0 <= most_usd < 1e9:
-        raise PortalError(f"most_usd {most_usd:g}: expected dollars, or nothing")
+        raise PortalError(
+            f"most_usd {most_usd:g}: expected an amount in US dollars, or null for no limit"
+        )
     if "tag" in settings:
         settings["tag"] = settings["tag"].strip()
     if role == "admin" and settings.get("tag"):
@@ -278,7 +286,7 @@ def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
         raise PortalError(f"there is no account {user}", status=404)
     left = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
     if not rows.execute(left).fetchone():
-        raise PortalError("nobody could administer the portal any more: make another admin first")
+        raise PortalError("this would leave the portal without an admin: add another admin first")
 
 
 def _user(row: sqlite3.Row) -> User:
@@ -287,7 +295,7 @@ def _user(row: sqlite3.Row) -> User:
 
 
 def _hash(secret: str) -> bytes:
-    """Hashes a secret that is random, so that no one can guess it from its hash."""
+    """Hashes a random secret. A fast hash is enough, because the secret cannot be guessed."""
     return hashlib.sha256(secret.encode()).digest()
 
 

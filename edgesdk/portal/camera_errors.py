@@ -1,7 +1,7 @@
-"""Turns error messages into texts that do not reveal a camera's address. Pure.
+"""Converts error messages into text that does not reveal a camera's address. Pure.
 
-An address can carry its password anywhere, and a server can echo it in a status line or a redirect.
-No pattern finds all of that, so everybody but admins gets a fixed phrase for the kind of error.
+A URL can contain a password anywhere, and a server can echo it in a status line or a redirect. No
+pattern finds every case, so all users except admins get a fixed phrase per type of error.
 """
 
 from __future__ import annotations
@@ -29,17 +29,19 @@ _STATUSES = {
     "401": "the camera's credentials are missing or wrong (401)",
     "403": "the camera denies access (403)",
     "404": "there is no such stream (404)",
-    "453": "the camera has no room for another viewer (453)",
+    "453": "the camera has reached its limit of viewers (453)",
     "503": "the camera is busy (503)",
 }
 _PHRASES = {
-    "private network": "it leads into a private network, which only an admin's cameras may",
+    "private network": "only an admin's cameras may be in a private network",
     "connection was refused": "the connection was refused: nothing listens there",
     "host name is not known": "its host name is not known",
     "certificate is not trusted": "its certificate is not trusted",
     "unreachable|No route to host": "its network is unreachable",
-    "silent for|timed out|no RTSP answer|no picture within|no frame for": "the camera timed out",
-    "gets no pictures": "its node receives no frames from it",
+    "silent for|timed out|no RTSP answer|no picture within|no frame (for|within)": (
+        "the camera timed out"
+    ),
+    "gets no pictures|receives no frames": "its node receives no frames from it",
     "redirects": "the camera redirects to an address that cannot be opened",
     "ended the|hangs up|connection broke|reset by peer": "the camera closed the connection",
     "over the limit": "its frames are too large",
@@ -55,7 +57,7 @@ def without_addresses(text: str) -> str:
 
 
 def camera_error(text: str, *, admin: bool) -> str:
-    """Returns what an account may read of *text*, an error from opening or reading a camera."""
+    """Returns the version of the camera error *text* that an account may see."""
     if admin or not text:
         return without_addresses(text)
     if found := _STATUS.search(text):

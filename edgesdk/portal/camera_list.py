@@ -1,7 +1,7 @@
-"""Reads lists of cameras: CSV, GeoJSON and JSON, with the column names of those who publish them,
-and the configuration of a node of one's own cluster.
+"""Parses camera lists: CSV, GeoJSON, JSON and a node's TOML configuration. Pure.
 
-Pure. Every mistake is told, each with its row, column, value and what was expected.
+Common column names are recognised. Every invalid row is reported with its number, column, value and
+the expected form.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ __all__ = [
     "read_camera_list",
 ]
 
-# What a column may be called, in small letters without blanks, dots and dashes; the first one that
-# a list has is taken. Those of the CAM2 database are among them.
+# Accepted column names in order of preference, in lower case without spaces or punctuation. They
+# include those of the CAM2 database.
 COLUMNS = {
     "uri": "uri streamurl stream rtsp rtspurl videourl mjpegurl m3u8url hls url address link "
     "imageurl snapshoturl stillurl picture image currentimageurl",
@@ -55,15 +55,15 @@ _NETWORK = ("rtsp", "rtsps", "http", "https")
 _MOST_ROWS, _MOST_COLUMNS = 1_000_000, 1000
 _MOST_TEXT, _MOST_ADDRESS = 300, 8000
 _NODE = re.compile(r"^\s*\[cameras\.", re.MULTILINE)
-# So Excel writes "Unicode text".
+# Excel's "Unicode text" format.
 _UTF_16 = codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 # Empty lines, and Excel's own first line.
 _ABOVE = re.compile(r"\A(?:[ \t]*\r?\n|sep=.\r?\n)+", re.IGNORECASE)
 _PLACE = re.compile(r"(?:\[[^\]]+\]|[\w.-]+)(?::\d+)?")
 _NUMBER = re.compile(r"-?\d+([.,]\d+)?")
-# Nothing in it that has to be looked at twice. Most are so, and a list may have 100,000.
+# Fast path for ordinary URLs, because a list may have 100,000 rows.
 _PLAIN_ADDRESS = re.compile(r"(?:https?|rtsps?)://[a-z0-9][a-z0-9.-]*(?::\d{1,4})?/[\w./%+~-]*")
-# What can be told at once; names are looked up when a camera is opened.
+# Literal addresses only. Host names are checked when a camera is opened.
 _PRIVATE_ADDRESS = re.compile(
     r"[a-z]+://(?:[^/@]*@)?(?:localhost\b|(?:127|10)\.\d|192\.168\.|172\.(?:1[6-9]|2\d|3[01])\.|"
     r"169\.254\.|\[(?:::1\]|f[cd]|fe80))",
@@ -73,7 +73,7 @@ _PRIVATE_ADDRESS = re.compile(
 
 @dataclass(slots=True)
 class ListedCamera:
-    """Describes one row. *key* tells it from others of its source when the list comes again."""
+    """One row of a list. *key* identifies the camera when the list is imported again."""
 
     row: int
     key: str
@@ -94,8 +94,11 @@ class ListedCamera:
 
 @dataclass(slots=True)
 class CameraList:
-    """Holds what a list says. *columns*: which of its columns was taken for what; *mistakes*: one
-    text each, without passwords."""
+    """A parsed list.
+
+    columns: the list's column used for each field.
+    mistakes: one message per error, without passwords.
+    """
 
     cameras: list[ListedCamera] = field(default_factory=list)
     columns: dict[str, str] = field(default_factory=dict)
@@ -105,20 +108,19 @@ class CameraList:
 def read_camera_list(
     data: bytes, *, columns: Mapping[str, str] | None = None, local: bool = False
 ) -> CameraList:
-    """Reads *data*, whatever of the four forms it has.
+    """Parses *data* in any of the four formats.
 
-    columns: names of the list's own columns by ours, where they are not understood. local: sources
-    of the node itself are allowed (files, devices, pipelines). Raises PortalError where it is no
-    list at all.
+    columns: the list's column name for each field, if it is not recognised automatically.
+    local: allow local sources (files, devices and pipelines).
+
+    Raises PortalError if *data* is not a list of cameras.
     """
     try:
         text = data.decode("utf-16" if data[:2] in _UTF_16 else "utf-8-sig")
     except UnicodeDecodeError:
         text = data.decode("cp1252", errors="replace")
     if "\0" in text:
-        raise PortalError(
-            "this is no text: where it comes from a spreadsheet, save it as CSV, encoded in UTF-8"
-        )
+        raise PortalError("this is not a text file: save a spreadsheet as CSV, encoded in UTF-8")
     if _NODE.search(text):
         rows = _node_rows(text)
     else:
@@ -126,11 +128,11 @@ def read_camera_list(
     first = list(itertools.islice(rows, 1000))
     if not first:
         raise PortalError("the list is empty: expected a row for each camera")
-    # JSON leaves out what a camera does not have.
+    # JSON rows omit missing fields, so collect the names from many rows.
     named = dict.fromkeys(name for _, row in first for name in row if name is not None)
     try:
         found = CameraList(columns=_matched(list(named), columns or {}))
-    except PortalError as error:  # who imports it can say which column it is
+    except PortalError as error:  # the user can map the column manually
         return CameraList(columns={"uri": ""}, mistakes=[str(error)])
     keys: dict[str, int] = {}
     for number, row in itertools.chain(first, rows):
@@ -156,13 +158,13 @@ def _csv_rows(text: str) -> Iterator[tuple[int, Mapping[Any, Any]]]:
     delimiter = max(",;\t|", key=head.count)
     if not head.count(delimiter):
         raise PortalError(
-            "this is no list of cameras: expected CSV with a line of column names, such as "
-            "name,url,latitude,longitude; or GeoJSON; or a JSON list"
+            "this is no list of cameras: expected CSV with a header line such as "
+            "name,url,latitude,longitude, or GeoJSON, or a JSON list"
         )
     if head.count(delimiter) >= _MOST_COLUMNS:
         raise PortalError(
-            f"the first line has {head.count(delimiter) + 1} columns, at most {_MOST_COLUMNS} can "
-            "be read: is there a row for each camera?"
+            f"the first line has {head.count(delimiter) + 1} columns, but the limit is "
+            f"{_MOST_COLUMNS}: expected one row per camera"
         )
     reader = csv.DictReader(io.StringIO(text, newline=""), delimiter=delimiter)
     try:
@@ -177,13 +179,11 @@ def _csv_rows(text: str) -> Iterator[tuple[int, Mapping[Any, Any]]]:
 
 
 def _wrong_shape(row: dict[Any, Any]) -> dict[None, str]:
-    """Returns what is wrong with a row of cells as a whole, by None, which names no column."""
+    """Returns an error that concerns the whole row, under the key None."""
     if any(row.pop(None, ())):
-        return {
-            None: "it has more cells than there are columns: put quotes round texts with commas"
-        }
+        return {None: "it has more cells than there are columns: quote values that contain commas"}
     if None in row.values() and any("\n" in value for value in row.values() if value):
-        return {None: "it goes over several lines: a quotation mark is not closed"}
+        return {None: "it spans several lines: a quotation mark is not closed"}
     return {}
 
 
@@ -229,7 +229,7 @@ def _flat(item: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             if isinstance(at, list) and len(at) >= 2:
                 yield from (("lon", at[0]), ("lat", at[1]))
         elif (key, value) == ("type", "Feature"):
-            continue  # says nothing of the camera
+            continue  # GeoJSON syntax, not a camera type
         elif isinstance(value, dict):
             yield from _flat(value)
         elif isinstance(value, list):
@@ -249,7 +249,7 @@ def _matched(row: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
         if given.get(column):
             if given[column] not in row:
                 known = ", ".join(row[:30])
-                raise PortalError(f"there is no column {given[column]!r}; there are: {known}")
+                raise PortalError(f"there is no column {given[column]!r}; columns: {known}")
             found[column] = given[column]
         else:
             named = next((own[name] for name in names.split() if name in own), None)
@@ -258,8 +258,8 @@ def _matched(row: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
     if "uri" not in found and not {"ip", "imagepath"} <= set(own):
         known = ", ".join(row[:30]) or "none"
         raise PortalError(
-            f"no column holds the cameras' addresses; there are: {known}. Call it url, or say "
-            "which one it is"
+            f"no column holds the cameras' addresses; columns: {known}. Name it url, or select "
+            "it manually"
         )
     return found
 
@@ -267,7 +267,7 @@ def _matched(row: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
 def _camera(
     number: int, row: Mapping[Any, Any], into: CameraList, *, local: bool
 ) -> ListedCamera | None:
-    """Returns the row's camera; None, and its mistakes told, where it has any."""
+    """Returns the row's camera. For an invalid row, records the errors and returns None."""
     if None in row:
         into.mistakes.append(f"row {number}: {row[None]}")
         return None
@@ -301,7 +301,7 @@ def _camera(
     if (lat is None) != (lon is None) and not wrong:
         wrong.append("it has a latitude or a longitude only: expected both, or neither")
     if lat == lon == 0:
-        lat = lon = None  # what lists write for "unknown"
+        lat = lon = None  # lists use 0,0 for "unknown"
     uri = said.get("uri") or _cam2_address(row)
     snapshot = said.get("snapshot", uri)
     wrong += filter(None, (_wrong_address(one, local=local) for one in {uri: 0, snapshot: 0}))
@@ -329,7 +329,7 @@ def _camera(
 
 
 def _cam2_address(row: Mapping[str, Any]) -> str:
-    """Puts together what the CAM2 database has in three columns."""
+    """Builds a URL from the three address columns of the CAM2 database."""
     fields = {_plain(name): value for name, value in row.items()}
     host, path = fields.get("ip"), fields.get("imagepath") or fields.get("videopath")
     if not host or not path:

@@ -1,4 +1,4 @@
-"""Stores the cameras, searches them, and gives them as points for the map."""
+"""Stores and searches cameras, and encodes their positions for the map."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from edgesdk.redaction import redact_url
 __all__ = ["STATES", "Cameras", "without_addresses"]
 
 STATES = ("new", "ok", "failed", "gone")
-"""*new*: never looked at; *gone*: its source lists it no more."""
+"""*new*: not checked yet; *gone*: no longer in its source list."""
 
 _NEW, _OK, _FAILED, _GONE = range(4)
 _COLUMNS = (
@@ -27,15 +27,16 @@ _COLUMNS = (
 )
 _DAY = 86400.0
 _STATES_S = 10.0
-_AGAIN = (3600.0, 4 * 3600.0, _DAY)  # until a camera that failed is looked at again
+_AGAIN = (3600.0, 4 * 3600.0, _DAY)  # back-off between checks of a failed camera
 
 
 _WORDS = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH ?)"
 
 
 class Cameras:
-    """Reads and changes the camera database; of cameras without the *tag*, if there is one, it
-    tells nothing. Thread-safe."""
+    """Reads and updates the camera database. With a *tag*, cameras that lack it are hidden.
+    Thread-safe.
+    """
 
     def __init__(self, database: Database, tag: str = "") -> None:
         self._database = database
@@ -45,7 +46,7 @@ class Cameras:
         self._points: dict[str, tuple[float, bytes]] = {}
 
     def tagged(self, tag: str) -> Cameras:
-        """Returns the cameras as somebody sees them who may see those with *tag* only."""
+        """Returns a view that is restricted to cameras with *tag*."""
         if not tag:
             return self
         view = Cameras(self._database, tag)
@@ -62,10 +63,10 @@ class Cameras:
         return not self._tag or set(cameras) <= set(np.frombuffer(self.matches({}), "<u4").tolist())
 
     def store(self, source: str, listed: CameraList, *, trusted: bool) -> dict[str, int]:
-        """Makes the cameras of *source* those that are listed; what is missing becomes gone.
+        """Replaces the cameras of *source* with *listed*. Cameras that are missing become *gone*.
 
-        trusted: an admin says so, and they may be in a private network. Returns how many are new,
-        changed, unchanged and gone.
+        trusted: an admin imported them, so they may be in a private network. Returns the number of
+        new, changed, unchanged and gone cameras.
         """
         with self._database.write() as rows:
             before = self._stored(rows, source)
@@ -142,20 +143,19 @@ class Cameras:
     def matches(self, query: Mapping[str, str]) -> bytes:
         """Returns the ids of the cameras that *query* finds, ascending, uint32 little endian."""
         where, values = _where(query, self._tag)
-        # One text of all ids: a hundred thousand rows would take Python three times as long.
+        # Fetch the ids as one string: 100,000 rows would take three times as long in Python.
         joined = f"SELECT group_concat(id) FROM camera {where}"
-        if where == f"WHERE {_WORDS}":  # the most frequent one: only the index of words is read
+        if where == f"WHERE {_WORDS}":  # the common case needs only the full-text index
             joined = "SELECT group_concat(rowid) FROM camera_text WHERE camera_text MATCH ?"
         (text,) = self._database.read.execute(joined, values).fetchone()
         return np.sort(np.fromstring(text or "", "<u4", sep=",")).tobytes()
 
     def find(self, query: Mapping[str, str], *, admin: bool = False) -> list[dict[str, Any]]:
-        """Describes the cameras that *query* finds, 60 (or ``limit``, 1000 at most) at once,
-        ordered by id.
+        """Returns the cameras that match *query*, ordered by id: 60, or ``limit`` (at most 1000).
 
-        Understood are ``q`` (words), ``bbox`` (west,south,east,north; west may be above east),
-        ``state``, ``source``, ``tag``, ``height`` (at least), ``ids``, and ``after`` (an id).
-        Raises PortalError.
+        The filters are ``q`` (words), ``bbox`` (west,south,east,north; may cross the date line),
+        ``state``, ``source``, ``tag``, ``height`` (minimum), ``ids`` and ``after`` (an id). Raises
+        PortalError.
         """
         where, values = _where(query, self._tag)
         limit = min(1000, _integer(query.get("limit", "60"), "limit"))
@@ -166,7 +166,7 @@ class Cameras:
         return [_described(row, addresses[row["id"]][0], admin=admin) for row in rows]
 
     def summary(self) -> dict[str, Any]:
-        """Returns what the filters offer: the sources, and the most frequent tags."""
+        """Returns the filter choices: the sources and the most frequent tags."""
         read = self._database.read
         where, values = _where({}, self._tag)
         sources = read.execute(
@@ -203,8 +203,9 @@ class Cameras:
         self.refresh_points()
 
     def addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
-        """Returns address, address of the snapshot (may be empty) and whether an admin stands for
-        it, of each camera that exists. They have passwords: for what opens cameras only."""
+        """Returns the stream URL, snapshot URL (may be empty) and trusted flag of each camera that
+        exists. The URLs contain passwords, so use them only to open cameras.
+        """
         return self._addresses(cameras)
 
     def reasons(self, cameras: Sequence[int], *, admin: bool) -> Reasons:
@@ -229,7 +230,7 @@ class Cameras:
         return found
 
     def due(self, most: int) -> list[int]:
-        """Returns cameras whose state is to be looked at now, the most overdue first."""
+        """Returns the cameras that are due for a health check, the most overdue first."""
         rows = self._database.read.execute(
             f"SELECT id FROM camera WHERE check_at < ? AND state != {_GONE} "
             "ORDER BY check_at LIMIT ?",
@@ -238,7 +239,7 @@ class Cameras:
         return [row[0] for row in rows]
 
     def saw(self, camera: int, cause: str = "") -> None:
-        """Notes that a camera gave a picture, or why it did not."""
+        """Records a health check. *cause* is the error, or empty if a frame arrived."""
         now = time.time()
         with self._database.write() as rows:
             row = rows.execute(
@@ -301,9 +302,10 @@ def _where(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
             raise PortalError(f"state {query['state']!r}: expected one of {', '.join(STATES)}")
         add("state = ?", STATES.index(query["state"]))
     if query.get("source"):
-        add("+source = ?", query["source"])  # "+": without the index, which most cameras would pass
+        add("+source = ?", query["source"])  # "+" disables the index, which is not selective
     for tag in filter(None, (query.get("tag"), only)):
-        texts = "(SELECT DISTINCT tags FROM camera LIMIT -1)"  # or each camera's would be searched
+        # avoids searching every camera's tags
+        texts = "(SELECT DISTINCT tags FROM camera LIMIT -1)"
         found = f"SELECT tags FROM {texts} WHERE instr(' ' || tags || ' ', ?)"
         add(f"tags IN ({found})", f" {tag} ")
     if query.get("height"):

@@ -1,7 +1,7 @@
-"""Jobs on the nodes of a cluster: those that the portal's own machine does not hold.
+"""Runs jobs that do not fit on the portal's machine on the nodes of a cluster.
 
-The nodes open the cameras, run the program, and keep its results until they are fetched. They go on
-while the portal is away.
+The nodes open the cameras, run the program and store its results until they are fetched. They
+continue while the portal is down.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ __all__ = ["ClusterJob", "JobCluster"]
 
 _log = logging.getLogger("edgesdk.portal")
 
-_PREFIX = "job-"  # of what nodes call a job
+_PREFIX = "job-"  # of a job's application name on the nodes
 _UNITS = 1_000_000
-_SHARE = 0.8  # of a node: its cameras come in bursts
+_SHARE = 0.8  # of a node's CPU; the rest absorbs bursts from its own cameras
 _LOOK_S = 2.0
 _LAST_S = 10.0
 _CLOSE_S = 3.0
@@ -45,10 +45,10 @@ _ASK_S = {"assign": 30.0, "status": 3.0}  # models are loaded before an assignme
 
 
 class JobCluster:
-    """Runs jobs on those nodes that take programs (``[node] programs = true``), beside their own
+    """Runs jobs on the nodes that accept programs (``[node] programs = true``), alongside their own
     cameras. Thread-safe.
 
-    start: members to ask first. While there are jobs, the nodes have no other manager.
+    start: the nodes to contact first. While there are jobs, no other manager may control the nodes.
     """
 
     def __init__(self, operator: Credentials, start: Sequence[tuple[str, int]]) -> None:
@@ -68,7 +68,7 @@ class JobCluster:
         self._thread.start()
 
     def close(self) -> None:
-        """Leaves the nodes at their work; a portal that begins later takes it up."""
+        """Leaves the jobs running on the nodes. A restarted portal reattaches to them."""
         self._closed.set()
         self._wake.set()
         if self._thread.is_alive():
@@ -91,7 +91,7 @@ class JobCluster:
         self._wake.set()
 
     def look(self) -> None:
-        """Sees to its jobs soon."""
+        """Wakes the thread that manages the jobs."""
         self._wake.set()
 
     def states(self, job: str) -> dict[str, str]:
@@ -110,7 +110,7 @@ class JobCluster:
             except EdgeError as error:
                 _log.warning("%s", error)
             except Exception:
-                _log.exception("jobs on the cluster")
+                _log.exception("cannot manage the jobs on the cluster")
             self._wake.wait(_LOOK_S)
             self._wake.clear()
 
@@ -134,13 +134,15 @@ class JobCluster:
         for job in [job for job in self._jobs.values() if job.over]:
             for host in hosts.values():
                 self._results.fetch(host, now + _LAST_S)
-            if now > job.over + _LOOK_S:  # what was looked at when it ended has come too
+            if now > job.over + _LOOK_S:  # frames that were in flight at the end have arrived too
                 self._fetched.remove(job.name)
                 job.end()
                 del self._jobs[job.name]
 
     def _place(self, jobs: Sequence[ClusterJob], now: float) -> None:
-        """Gives each camera to the node with the most room; what runs stays where it can."""
+        """Assigns each camera to the node with the most free CPU, moving as few streams as
+        possible.
+        """
         members = self._nodes.members
         room = {name: _free(member) for name, member in members.items()}
         held: dict[str, Counter[str]] = {name: Counter() for name in room}
@@ -178,7 +180,7 @@ class JobCluster:
     def _keep(self, records: Sequence[ResultRecord]) -> None:
         job = self._jobs.get(records[0].app)
         if job is None:
-            raise SinkError(f"results of {records[0].app} came after its end")
+            raise SinkError(f"results of {records[0].app} arrived after the job ended")
         job.keep(records)
 
     def _ask(self, address: tuple[str, int], verb: str, body: Any) -> Any:
@@ -186,9 +188,9 @@ class JobCluster:
 
 
 class ClusterJob(JobProcess):
-    """Runs a job on the nodes of *cluster*, with a folder here for what comes of it.
+    """A job that runs on the nodes of *cluster* and stores its results in a local folder.
 
-    need: cores a camera.
+    need: cores per camera.
     """
 
     def __init__(self, folder: Path, cluster: JobCluster, need: float) -> None:
@@ -200,7 +202,7 @@ class ClusterJob(JobProcess):
         self.nodes: Mapping[str, str] = {}
         """The node of each camera, by its name."""
         self.over = 0.0
-        """Since when no node is to run it, by the monotonic clock; 0 until then."""
+        """The monotonic time at which the job ended; 0 while it runs."""
         self._cluster = cluster
         self._seconds = self._until = 0.0
         self._states: dict[str, str] = {}
@@ -219,7 +221,7 @@ class ClusterJob(JobProcess):
         self._cluster.add(self)
 
     def look(self, now: float) -> None:
-        """Notes where its time begins, with the first result, and where it is over."""
+        """Starts the job's timer at the first result, and ends the job when it expires."""
         if not self._until and self.result_bytes():
             self._until = now + self._seconds
         if self._until and now >= self._until and not self.over:
@@ -227,13 +229,13 @@ class ClusterJob(JobProcess):
         self._states = self._cluster.states(self.name) or self._states
 
     def streams(self) -> list[tuple[str, str]]:
-        """Returns its cameras, and what a fleet calls their streams."""
+        """Returns each camera with its stream name in the fleet."""
         return [(camera, f"{self.name}/{self.name}.{camera}") for camera in self.cameras]
 
     def keep(self, found: Sequence[ResultRecord]) -> None:
-        """Keeps records as they would be if it ran here. Raises SinkError."""
+        """Stores records in the same form as a local job's. Raises SinkError."""
         if self._file is None:
-            raise SinkError(f"{self.name} keeps no results any more")
+            raise SinkError(f"{self.name} no longer accepts results")
         own = [
             msgspec.structs.replace(one, app=self.program, camera=one.camera.rpartition(".")[2])
             for one in found
@@ -248,7 +250,7 @@ class ClusterJob(JobProcess):
         self._cluster.look()
 
     def usage(self) -> Usage | None:
-        return None  # that of other machines says nothing of this one
+        return None  # usage on other machines does not predict local usage
 
     def outcome(self) -> str | None:
         return "" if self._summary.exists() else None
@@ -261,7 +263,7 @@ class ClusterJob(JobProcess):
         return {}
 
     def close(self) -> None:
-        """Keeps no more results, until it is started again."""
+        """Stops storing results until the job is started again."""
         if self._file is not None:
             self._file.close()
         self._file = None
@@ -277,7 +279,7 @@ class ClusterJob(JobProcess):
         return {
             camera: {
                 "state": state,
-                "reason": "its node gets no pictures of it" if state == "reconnecting" else "",
+                "reason": "its node receives no frames from it" if state == "reconnecting" else "",
                 "frames": frames.get(camera, {}),
             }
             for camera, state in states.items()
@@ -289,7 +291,7 @@ def _cores(member: MemberStatus) -> int:
 
 
 def _free(member: MemberStatus) -> float:
-    """Returns the cores that a node has for jobs, beside what its own cameras take."""
+    """Returns the cores that a node has free for jobs, after its own cameras."""
     own = sum(not one.app.startswith(_PREFIX) for one in member.streams)
     used = member.machine.cpu_seconds / max(1.0, member.seconds) if member.machine else 0.0
     return _SHARE * _cores(member) - used * own / max(1, len(member.streams))

@@ -1,4 +1,4 @@
-"""Keeps the portal's rows in one SQLite file: cameras, accounts and jobs."""
+"""The portal's SQLite database of cameras, accounts and jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from edgesdk.errors import PortalError
 
 __all__ = ["Database"]
 
-# The tables as they were first, and what each later version changed.
+# The initial schema, followed by one migration per version.
 _SCHEMA = (
     """
 CREATE TABLE camera (
@@ -61,7 +61,7 @@ ALTER TABLE job ADD COLUMN usd_per_hour REAL NOT NULL DEFAULT 0;
 ALTER TABLE user ADD COLUMN tag TEXT NOT NULL DEFAULT '';
 ALTER TABLE user ADD COLUMN most_usd REAL;
 """,
-    # What a job on rented machines may cost, and has cost once it has ended.
+    # A cloud job's budget, replaced by its actual cost when it ends.
     "ALTER TABLE job ADD COLUMN rented_usd REAL;",
     # Who may change a camera list or a script. Earlier versions did not record it: a list that no
     # admin imported goes to the only author who sees all of its cameras, if there is exactly one.
@@ -81,10 +81,10 @@ GROUP BY list.source HAVING count(*) = 1;
 
 
 class Database:
-    """Opens *file*, and makes it where it is missing. Thread-safe: each thread has a connection.
+    """Opens or creates the database *file*. Thread-safe: each thread has its own connection.
 
-    Migrates an older format. Raises PortalError if the file is not a portal database, or has a
-    newer format; such a file is left untouched.
+    Migrates an older format. Raises PortalError if the file is not a portal database or has a newer
+    format; such a file is left untouched.
     """
 
     def __init__(self, file: Path) -> None:
@@ -110,15 +110,14 @@ class Database:
 
     @property
     def read(self) -> sqlite3.Connection:
-        """Returns this thread's connection; what it changes outside of :meth:`write` is kept at
-        once."""
+        """Returns this thread's connection, which autocommits outside :meth:`write`."""
         found: sqlite3.Connection | None = getattr(self._threads, "connection", None)
         if found is None:
             found = sqlite3.connect(self._file, timeout=30, isolation_level=None)
             found.row_factory = sqlite3.Row
             found.execute("PRAGMA journal_mode = WAL")
             found.execute("PRAGMA synchronous = NORMAL")
-            found.execute("PRAGMA mmap_size = 268435456")  # all threads read the same memory
+            found.execute("PRAGMA mmap_size = 268435456")  # shares the page cache between threads
             found.execute("PRAGMA foreign_keys = ON")
             self._threads.connection = found
         return found
@@ -132,8 +131,9 @@ class Database:
 
     @contextmanager
     def write(self) -> Iterator[sqlite3.Connection]:
-        """Gives the connection for one transaction, which is undone where the block raises.
-        A nested block is part of the outer transaction."""
+        """Yields the connection for one transaction, which is rolled back if the block raises. A
+        nested block is part of the outer transaction.
+        """
         with self._writing:
             connection = self.read
             if connection.in_transaction:

@@ -1,4 +1,4 @@
-"""Serves the demo's cameras: drawn scenes and a filmed street, as cameras of a network."""
+"""Serves the demo portal's cameras over HTTP: synthetic scenes and one street video."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class _Scene(Protocol):
 
 
 class _FilmedScene:
-    """Plays a video again and again."""
+    """Plays a video in a loop."""
 
     def __init__(self, video: Path) -> None:
         import av
@@ -64,7 +64,7 @@ class _FilmedScene:
 
 
 class DemoCameras:
-    """Serves cameras on loopback: ``/NAME.jpg`` is one picture, ``/NAME.mjpg`` a stream."""
+    """Serves cameras on loopback: ``/NAME.jpg`` is a snapshot and ``/NAME.mjpg`` a stream."""
 
     def __init__(self) -> None:
         self._scenes: dict[str, _Scene] = {
@@ -87,12 +87,12 @@ class DemoCameras:
         self._drawing.shutdown(wait=False, cancel_futures=True)
 
     def add_film(self, video: Path) -> None:
-        """Adds a camera that plays *video* again and again."""
+        """Adds a camera that plays *video* in a loop."""
         self._scenes[str(len(_DRAWN))] = _FilmedScene(video)
         self._places.append(_FILMED)
 
     def listed(self) -> CameraList:
-        """Returns the cameras as a list to import; the server runs."""
+        """Returns the cameras as a list to import. The server must be running."""
         rows = [
             {
                 **dict(zip(("name", "place", "country", "lat", "lon"), place, strict=False)),

@@ -1,4 +1,4 @@
-"""Draws what the demo's cameras see: a street or a harbour, by the sun's time of its place."""
+"""Renders the demo portal's scenes: a street or a harbour, lit by the local solar time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _PAINTS: tuple[Colour, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class _Mover:
-    """Describes a car, a bus (*long*) or a ship; *speed* in pixels a second."""
+    """A car, a bus (*long*) or a ship. *speed* is in pixels per second."""
 
     speed: float
     begin: float
@@ -44,9 +44,10 @@ class _Mover:
 
 
 class DrawnScene:
-    """Draws frame after frame of a place; frame *k* is the same each time. Not thread-safe.
+    """Renders the frames of a scene deterministically. Not thread-safe.
 
-    lon: degrees east, by which it is day or night there. seed: its houses and traffic.
+    lon: degrees east, which determines day and night.
+    seed: selects the buildings and traffic.
     """
 
     def __init__(self, caption: str, lon: float, seed: int, *, harbour: bool = False) -> None:
@@ -191,7 +192,7 @@ class DrawnScene:
 
 
 def _place(speed: float, begin: float, at: float, margin: int) -> int:
-    """Returns where something is that crosses the picture again and again."""
+    """Returns the x position of an object that repeatedly crosses the frame."""
     return int((begin + speed * at) % (WIDTH + 2 * margin + 300)) - margin
 
 

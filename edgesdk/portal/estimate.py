@@ -1,4 +1,4 @@
-"""Estimates what a job needs, whether this machine holds it, and what rented ones would cost."""
+"""Estimates a job's resource usage, where it fits, and its cost on cloud instances."""
 
 from __future__ import annotations
 
@@ -28,12 +28,13 @@ __all__ = [
 
 _REGION = "us-east-1"
 _SOLVE_S = 0.3
-_BEFORE_S = 900.0  # that a machine may take to come
+_BEFORE_S = 900.0  # allowance for an instance to boot
 
 
 class Need(msgspec.Struct, frozen=True):
-    """Holds what a program needs: cores a camera, core-seconds a frame, GB a camera, and GB that a
-    machine pays once."""
+    """A program's resource usage: cores per camera, core-seconds per frame, GB per camera, and GB
+    per machine.
+    """
 
     camera_cpu: float
     frame_cpu: float
@@ -45,7 +46,7 @@ class Need(msgspec.Struct, frozen=True):
         return self.camera_cpu + self.frame_cpu * fps
 
 
-# Core-seconds a frame of 640x480, as measured (docs/program-figures.md).
+# Measured core-seconds per 640x480 frame.
 _KNOWN = {
     "image_archival": 0.002,
     "motion_estimation": 0.015,
@@ -57,16 +58,19 @@ _KNOWN = {
 
 
 def assumed(program: str) -> Need:
-    """Returns what is counted with until *program* has run here."""
+    """Returns the usage that is assumed until *program* has been measured on this machine."""
     return Need(0.005, _KNOWN.get(program, 0.05), 0.03, 0.3)
 
 
 class JobEstimate(msgspec.Struct, frozen=True, kw_only=True):
-    """Says what a job will cost. *measured*: the program has run on this machine; *place*: what
-    holds it beside what runs there: at no cost this machine, or the cluster's nodes, which have
-    *node_cores* free; else rented ones. *machines*, *usd_per_hour* and *usd* are of those that
-    would hold it, or will; None where no plan was found. *most_fps*: what this machine
-    could hold of these cameras; 0 where it could not hold them at all."""
+    """The estimated usage and cost of a job.
+
+    measured: the program has run on this machine.
+    place: where the job fits alongside the running ones: this machine, the cluster's nodes (which
+    have *node_cores* free), or cloud instances. The first two cost nothing.
+    machines, usd_per_hour, usd: the instances that it needs or would need; None if no plan exists.
+    most_fps: the highest frame rate at which these cameras fit on this machine; 0 if none.
+    """
 
     measured: bool
     place: Literal["here", "nodes", "rented", "nowhere"]
@@ -95,11 +99,14 @@ def estimate(
     rents: bool,
     prices: str,
 ) -> JobEstimate:
-    """Estimates a job whose program needs what is *known*, *measured* here or not.
+    """Estimates a job whose program has the usage *known*, which is *measured* or assumed.
 
-    *busy*: cores that running jobs need here; *memory*: GB of this machine;
-    *nodes*: cores that others have free; *machines*: tables of a plan's input with those that there
-    are for rent; *rents*: the portal may."""
+    busy: the cores used by running local jobs.
+    memory: this machine's memory in GB.
+    nodes: the free cores of each cluster node.
+    machines: the available instance types, as tables of a plan file.
+    rents: whether the portal may launch instances.
+    """
     share = 0.9  # the rest is the portal's
     free = max(0.0, cores() * share - busy)
     wanted, wanted_memory = known.cpu(fps) * cameras, known.camera_memory * cameras
@@ -114,7 +121,7 @@ def estimate(
     elif rents and plan is not None:
         place = "rented"
     hours = seconds / 3600
-    if place == "rented" and plan is not None:  # billed as begun; one may be lost and replaced
+    if place == "rented" and plan is not None:  # billed per started hour, plus one replacement
         hours = math.ceil((seconds + _BEFORE_S) / 3600) + 1 / sum(plan[0].values())
     return JobEstimate(
         measured=measured,
@@ -132,7 +139,7 @@ def estimate(
 
 
 def listed_machines(prices: PriceList) -> str:
-    """Returns the machine types of a price list as tables of a plan's input."""
+    """Returns the machine types of a price list as tables of a plan file."""
     return "\n".join(
         f"[machines.{json.dumps(name)}]\nprice = {json.dumps(f'ec2:{_REGION}/{name}')}"
         for name, found in prices.types["ec2"].items()
@@ -142,7 +149,7 @@ def listed_machines(prices: PriceList) -> str:
 
 def toml_text(text: str) -> str:
     """Returns *text*, which has no control characters, as a string of TOML."""
-    return json.dumps(text, ensure_ascii=False)  # of JSON's escapes TOML lacks surrogate pairs
+    return json.dumps(text, ensure_ascii=False)  # TOML has no surrogate pair escapes
 
 
 def plan_text(
@@ -153,8 +160,9 @@ def plan_text(
     app: str = "",
     cameras: Mapping[str, str] | None = None,
 ) -> str:
-    """Returns the streams of a job as tables of a plan's input; what carries it out needs *app* and
-    *cameras*, URIs by name."""
+    """Returns a job's streams as tables of a plan file. Applying the plan also requires *app* and
+    *cameras* (URIs by name).
+    """
     lines = [
         f"[loads.{program}]",
         f"needs = {{ memory = {need.base_memory:.6f} }}",
@@ -171,8 +179,8 @@ def plan_text(
 
 
 def _rented(text: str) -> tuple[dict[str, int], float] | None:
-    """Returns the machines that hold a plan's input *text*, and dollars an hour."""
-    given = read_plan_input(text, file="the machines for rent", form="toml")
+    """Returns the instance counts and USD per hour for the plan file *text*; None if infeasible."""
+    given = read_plan_input(text, file="the portal's machine types", form="toml")
     try:
         plan = solve(problem_of(given), clock=time.monotonic, seconds=_SOLVE_S)
     except PlanError:

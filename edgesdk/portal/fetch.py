@@ -1,4 +1,4 @@
-"""Fetches what an address gives: a picture, or a list of cameras."""
+"""Downloads a snapshot or a camera list over HTTP."""
 
 from __future__ import annotations
 
@@ -19,23 +19,24 @@ _TIMEOUT = 8.0
 
 
 def fetch(url: str, *, trusted: bool, most_bytes: int) -> bytes:
-    """Returns the body at *url*. trusted: it may be in a private network.
+    """Returns the body at *url*. trusted: allow addresses in a private network.
 
-    Raises PortalError for what is no address, CaptureError for what may not be opened, does not
-    answer, or sends more than *most_bytes*.
+    Raises PortalError for an invalid URL, and CaptureError if the address is not allowed, does not
+    respond, or sends more than *most_bytes*.
     """
     data = bytearray()
     with _response(url, trusted=trusted) as response:
         for chunk in response.iter_raw():
             data += chunk
             if len(data) > most_bytes:
-                raise CaptureError(f"it sends more than {most_bytes >> 20} MB")
+                raise CaptureError(f"the response is larger than {most_bytes >> 20} MB")
     return bytes(data)
 
 
 def fetch_picture(url: str, *, trusted: bool) -> bytes:
-    """Returns the picture that *url* gives, or the first one of a stream of JPEGs; raises as
-    :func:`fetch` does."""
+    """Returns the JPEG at *url*, or the first frame of an MJPEG stream. Raises like
+    :func:`fetch`.
+    """
     end = time.monotonic() + _TIMEOUT
     size = 0
     with _response(url, trusted=trusted) as response:
@@ -49,7 +50,7 @@ def fetch_picture(url: str, *, trusted: bool) -> bytes:
         for picture in splitter.finish():
             return bytes(picture)
     kind = response.headers.get("content-type", "")[:60]
-    raise CaptureError(f"it answers, but not with a JPEG ({kind or 'of no type'})")
+    raise CaptureError(f"the server responded, but not with a JPEG ({kind or 'no content type'})")
 
 
 def with_option(uri: str, option: str) -> str:
@@ -65,7 +66,7 @@ def _response(url: str, *, trusted: bool) -> Iterator[httpx.Response]:
     try:
         client = CameraClient(url, timeout=_TIMEOUT, private=trusted)
     except ValueError as error:
-        raise PortalError(f"this is no address that can be fetched: {error}") from None
+        raise PortalError(f"this URL cannot be fetched: {error}") from None
     with closing(client), closing(client.get()) as response:
         try:
             yield response

@@ -1,7 +1,7 @@
-"""Prints the first frame of a source as a JPEG; reads the source's address from standard input.
+"""Reads a source URI from standard input and writes its first frame as a JPEG.
 
-``python -m edgesdk.portal.first_frame``: a process of its own, since hostile bytes may crash a
-decoder.
+Run as ``python -m edgesdk.portal.first_frame``. It is a separate process because malicious data may
+crash a decoder.
 """
 
 from __future__ import annotations

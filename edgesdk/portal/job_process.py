@@ -1,7 +1,7 @@
-"""Runs a job: an ``edgesdk run`` that works in a folder of its own.
+"""Runs a job as an ``edgesdk run`` process in its own directory.
 
-The process outlives the portal: it has a session of its own, and is found again by the folder that
-it works in.
+The process has its own session, so it outlives the portal. A restarted portal finds it by its
+working directory.
 """
 
 from __future__ import annotations
@@ -38,8 +38,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Holds what a job has used: core-seconds and GB of the process that analyses, and of those
-    that read its cameras; *readers*: how many these are; *frames*: that were analysed."""
+    """A job's usage so far, in core-seconds and GB, for the main process and for its capture
+    workers.
+
+    readers: the number of capture workers.
+    frames: the number of frames processed.
+    """
 
     cpu: float
     memory: float
@@ -50,7 +54,7 @@ class Usage:
 
 
 class JobProcess:
-    """Runs one job in *folder*. Not thread-safe: one thread looks after a job."""
+    """Runs one job in *folder*. Not thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -60,7 +64,7 @@ class JobProcess:
         self._log = folder / "log.txt"
         self._started: subprocess.Popen[bytes] | None = None
         self.frame_counter = FrameCounter(self.results)
-        self._asked = 0  # the process that was asked to end
+        self._asked = 0  # the pid that already received SIGTERM
 
     def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
         """Writes the configuration. *cameras*: URIs (with passwords) by id."""
@@ -112,7 +116,7 @@ class JobProcess:
         return bool(self.pids())
 
     def pids(self) -> Sequence[int]:
-        """Returns the processes that work in the folder, the one that was started first."""
+        """Returns the processes whose working directory is the folder, the main process first."""
         found = []
         here = str(self.folder)
         for entry in os.scandir("/proc"):
@@ -121,13 +125,13 @@ class JobProcess:
                     if os.readlink(f"/proc/{entry.name}/cwd") == here:
                         found.append(int(entry.name))
         if self._started is not None and not found:
-            self._started.poll()  # the kernel keeps what ended until somebody has asked
+            self._started.poll()  # reap the zombie
         return sorted(found, key=lambda pid: (_session(pid) != pid, pid))
 
     def stop(self, *, force: bool = False) -> None:
-        """Asks the process to end, once, or ends it and all it has started."""
+        """Sends SIGTERM to the main process once. With *force*, kills it and all its children."""
         running = self.pids()
-        # Asked again, it would end at once, without its last results.
+        # A second SIGTERM would make it exit at once, without its last results.
         for pid in running if force else {*running[:1]} - {self._asked}:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL if force else signal.SIGTERM)
@@ -145,23 +149,25 @@ class JobProcess:
         return Usage(cpu[0], memory[0], sum(cpu[1:]), sum(memory[1:]), len(cpu) - 1, frames)
 
     def owes(self) -> bool:
-        """Returns whether machines may cost on that were rented for the job, though nothing runs
-        here: then it is begun again, and gives them back at its end."""
+        """Returns whether the job's instances may still be billed although no process manages them.
+        The job is then restarted so that it terminates them.
+        """
         return False
 
     def spent(self) -> float | None:
-        """Returns the dollars that its machines have cost; None where none were rented."""
+        """Returns the cost of the job's instances in USD; None if it used none."""
         return None
 
     def outcome(self) -> str | None:
-        """Returns why a run failed, nothing where it has ended well, or None where it was
-        killed."""
+        """Returns the error of a failed run, an empty string on success, or None if it was
+        killed.
+        """
         found = self._ended(RunSummary)
         return "" if isinstance(found, RunSummary) else found
 
     def seen(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         """Returns the job's cameras: state, reason, and how their frames ended."""
-        # Those before a restart are in the file only; those that were overrun are not in it.
+        # Frames from before a restart are only in the file; overrun frames are not in it.
         counted = self.frame_counter.frames()
         unseen = {name: {"frames": frames} for name, frames in counted.items()}
         if running and (page := self.page()):
@@ -209,12 +215,14 @@ class JobProcess:
         return 0
 
     def page(self) -> str:
-        """Returns the address of the running node's own pages; empty while there is none."""
+        """Returns the URL of the running node's web UI, read from its log; empty if there is
+        none.
+        """
         found = re.search(r"previews: (http://\S+)", self.last_words(_LOG_END * 4))
         return found[1] if found else ""
 
     def last_words(self, most: int = _LOG_END) -> str:
-        """Returns the end of the log, which names cameras' addresses."""
+        """Returns the end of the log, which may contain camera addresses."""
         with contextlib.suppress(OSError), self._log.open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - most))
             return log.read().decode(errors="replace")

@@ -1,4 +1,4 @@
-"""Tells how far a job is, camera by camera: from its running node, or from the summary it left."""
+"""Reports a job's progress per camera, from its running node or its final summary."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def names_of(cameras: Cameras, row: sqlite3.Row) -> dict[str, dict[str, Any]]:
 def job_document(
     cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: bool = False
 ) -> dict[str, Any]:
-    """Describes the job, how its frames ended, and its cameras, failing ones first.
+    """Describes the job, its frame counts and up to 300 of its cameras, failing ones first.
 
-    Of many cameras 300 are shown. *eta* is the share of the desired rate that was reached
-    lately. *admin*: with the details of camera errors.
+    *eta* is the fraction of the requested frame rate that was recently achieved. With *admin*,
+    camera errors include their details.
     """
     names = names_of(cameras, row)
     reasons = cameras.reasons(json.loads(row["cameras"]), admin=admin)
@@ -81,8 +81,9 @@ def job_document(
 
 
 def _eta(some: Sequence[Mapping[str, Any]], fps: float, cameras: int) -> float | None:
-    """Returns the share of the desired rate that *some* records reach, each camera from its first
-    one on; None for too few."""
+    """Returns the fraction of the requested frame rate that the records achieve, counting each
+    camera from its first record. Returns None if there are too few.
+    """
     times: dict[str, list[float]] = {}
     for record in some:
         if record["state"] == "ok":

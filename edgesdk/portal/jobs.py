@@ -1,7 +1,7 @@
-"""Jobs: rows in the database, and the thread that sees to their processes.
+"""Jobs: their database rows and the thread that supervises their processes.
 
-A job is what its row says. Whatever happened while the portal was away, the thread finds a job's
-process, or its outcome, or starts it again for the time that is left.
+The row is the source of truth. After a portal restart, the thread finds each job's process or
+outcome, or restarts the job for its remaining time.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ __all__ = ["ACTIVE", "Jobs", "NewJob", "described"]
 _log = logging.getLogger("edgesdk.portal")
 
 ACTIVE = ("starting", "running", "stopping")
-"""States of a job whose process is wanted, or on its way out."""
+"""States of a job whose process should be running or is stopping."""
 
 TRIAL_S = 20.0
 KEPT_S = 30 * 86400.0
@@ -46,14 +46,16 @@ _LOOK_S = 0.5
 _STARTS = 5
 _MEASURE_S = 6.0
 _FORCE_S = 15.0
-_VAIN_S = 1800.0  # that machines are paid for without a result
+_VAIN_S = 1800.0  # instances are terminated after this long without a result
 _FREE = 0.05  # of the disk
-_SNAPSHOT_FPS = 1.0  # up to this rate single pictures are asked for, where a camera gives them
+_SNAPSHOT_FPS = 1.0  # up to this rate, poll the snapshot URL if the camera has one
 
 
 class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Describes a job to be: *fps* pictures a second of each camera, for *seconds*. *trial*: on the
-    first camera only, for 20 s."""
+    """A job request: *fps* frames per second from each camera, for *seconds*.
+
+    trial: run on the first camera only, for 20 s.
+    """
 
     program: str
     cameras: list[int]
@@ -63,9 +65,11 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Jobs:
-    """Starts, watches and stops jobs, each in a folder of its own in *folder*: on this machine,
-    what it does not hold on the nodes of *cluster*, and the rest on machines rented by *rental*.
-    Thread-safe."""
+    """Starts, supervises and stops jobs, each in its own directory under *folder*. Thread-safe.
+
+    A job runs locally if it fits, otherwise on the nodes of *cluster*, and otherwise on instances
+    launched through *rental*.
+    """
 
     def __init__(
         self,
@@ -97,7 +101,7 @@ class Jobs:
         self._thread.start()
 
     def close(self, *, end_jobs: bool = False) -> None:
-        """Ends the thread. Jobs go on, unless *end_jobs*."""
+        """Stops the supervisor thread. Jobs keep running unless *end_jobs* is true."""
         self._ended.set()
         self._wake.set()
         if self._thread.is_alive():
@@ -115,7 +119,7 @@ class Jobs:
             self._cluster.close()
 
     def estimate(self, wanted: NewJob) -> JobEstimate:
-        """Says what a job needs and costs. Raises PortalError for one that cannot be."""
+        """Estimates a job's usage and cost. Raises PortalError for an invalid job."""
         self._check(wanted)
         busy = sum(self._busy(row) for row in self._active())
         need = self._need(wanted.program)
@@ -134,9 +138,10 @@ class Jobs:
         )
 
     def add(self, wanted: NewJob, user: User) -> int:
-        """Begins a job and returns its id. Raises PortalError where it is not allowed, or nothing
-        that is there holds it."""
-        with self._adding:  # one at a time, so that together they keep to the limits too
+        """Starts a job and returns its id. Raises PortalError if it exceeds a limit or fits
+        nowhere.
+        """
+        with self._adding:  # so that concurrent requests cannot exceed the limits together
             return self._add(wanted, user, self.estimate(wanted))
 
     def _add(self, wanted: NewJob, user: User, found: JobEstimate) -> int:
@@ -146,7 +151,7 @@ class Jobs:
         )
         if len(cameras) + active > user.most_cameras and not user.may("admin"):
             raise PortalError(
-                f"{len(cameras)} cameras beside {active} that run: this account may use "
+                f"{len(cameras)} cameras requested and {active} running: this account may use "
                 f"{user.most_cameras} at once",
                 status=403,
             )
@@ -155,7 +160,7 @@ class Jobs:
             left := user.most_usd - self._cost("user = ?", user.id)
         ):
             raise PortalError(
-                f"it would cost ${price:.2f} on rented machines, by which all jobs are counted: "
+                f"this job counts as ${price:.2f}, its cost on cloud instances: "
                 f"${max(0.0, left):.2f} are left for this account",
                 status=403,
             )
@@ -163,8 +168,8 @@ class Jobs:
             left = self._rental.usd - self._cost("rented_usd IS NOT NULL")
             if price > left:
                 raise PortalError(
-                    f"it needs rented machines for ${price:.2f}: ${max(0.0, left):.2f} are left of "
-                    "what the portal may spend in 30 days",
+                    f"this job needs cloud instances for ${price:.2f}: ${max(0.0, left):.2f} are "
+                    "left of the portal's 30-day budget",
                     status=409,
                 )
         if found.place == "nowhere" and not wanted.trial:
@@ -172,8 +177,9 @@ class Jobs:
                 "" if self._cluster is None else f", {found.node_cores:g} on the cluster's nodes"
             )
             raise PortalError(
-                f"there is no room for it: {found.cores:g} cores are needed, and "
-                f"{found.free_cores:g} are free here{nodes}. Choose fewer cameras or a lower rate",
+                f"there is not enough capacity: the job needs {found.cores:g} cores, and "
+                f"{found.free_cores:g} are free on this machine{nodes}. Choose fewer cameras or "
+                "a lower frame rate",
                 status=409,
             )
         missing = set(cameras) - self._cameras.addresses(cameras).keys()
@@ -196,7 +202,7 @@ class Jobs:
         return done.lastrowid or 0
 
     def stop(self, job: int) -> None:
-        """Asks a job to end; what it has found stays."""
+        """Requests that a job stops. Its results are retained."""
         with self._database.write() as rows:
             rows.execute(
                 "UPDATE job SET state = 'stopping', ended = ? WHERE id = ? "
@@ -216,8 +222,10 @@ class Jobs:
         return found
 
     def listed(self, cameras: Cameras, *, admin: bool = False) -> list[dict[str, Any]]:
-        """Describes the newest 200 jobs, but those on others than *cameras*. admin: with the
-        details of camera errors."""
+        """Describes the latest 200 jobs, except those on cameras that *cameras* hides.
+
+        admin: include the details of camera errors.
+        """
         rows = self._database.read.execute(
             "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
             "ORDER BY job.id DESC LIMIT 200"
@@ -229,8 +237,7 @@ class Jobs:
         ]
 
     def process(self, job: int) -> JobProcess:
-        """Returns the process of *job*, or what stands for it on other nodes, whether it runs or
-        not."""
+        """Returns the local process or remote proxy of *job*, whether or not it is running."""
         with self._lock:
             if job not in self._processes:
                 folder, row = self._folder / str(job), self.row(job)
@@ -243,8 +250,9 @@ class Jobs:
             return self._processes[job]
 
     def _cost(self, which: str, *values: object) -> float:
-        """Returns what *which* jobs of 30 days have cost, and will; for those whose machines were
-        not rented, what these would have cost."""
+        """Returns the past and committed cost of the last 30 days' jobs that match the SQL *which*.
+        Jobs that used no instances count at cloud prices.
+        """
         (found,) = self._database.read.execute(
             "SELECT total(coalesce(rented_usd, "
             "usd_per_hour * min(seconds, coalesce(ended - created, seconds)) / 3600)) "
@@ -258,7 +266,7 @@ class Jobs:
         if not wanted.cameras:
             raise PortalError("choose a camera first")
         if not 0.001 <= wanted.fps <= 30:
-            raise PortalError(f"{wanted.fps:g} pictures a second: expected 0.001 to 30")
+            raise PortalError(f"{wanted.fps:g} frames per second: expected 0.001 to 30")
         if not 1 <= wanted.seconds <= 366 * 86400:
             raise PortalError(f"a job of {wanted.seconds:g} s: expected 1 s to a year")
 
@@ -282,7 +290,7 @@ class Jobs:
         forgotten = 0.0
         if self._cluster is not None:
             for row in self._active():
-                self._see_to(row)  # before it takes for leftovers what nodes do
+                self._see_to(row)  # or the cluster would stop them as leftovers
             self._cluster.start()
         while not self._ended.is_set():
             for row in self._active():
@@ -294,7 +302,7 @@ class Jobs:
             self._wake.clear()
 
     def _see_to(self, row: sqlite3.Row) -> None:
-        """Does what is due for a job. What goes wrong ends this job, and no other."""
+        """Advances a job. An exception fails only that job."""
         try:
             self._advance(row)
         except Exception as error:
@@ -309,20 +317,25 @@ class Jobs:
             if row["state"] == "stopping":
                 process.stop(force=now > row["ended"] + _FORCE_S)
             elif row["state"] == "starting":
-                if process.result_bytes():  # its time begins with the first result
+                if process.result_bytes():  # the duration counts from the first result
                     self._set(job, state="running", started=now)
                 elif row["rented_usd"] is not None and now > row["created"] + _VAIN_S:
-                    words = "no camera gave a picture: can the rented machines reach them?"
+                    words = (
+                        "no camera delivered a frame: check that the cloud instances can reach "
+                        "the cameras"
+                    )
                     self._set(job, state="stopping", ended=now, reason=words)
             elif _is_full(self._folder):
-                words = "the disk is nearly full: download results and free some of it"
+                words = "the disk is nearly full: download the results and free some space"
                 self._set(job, state="stopping", ended=now, reason=words)
             else:
                 self._measure(row, process)
             return
         if process.owes():
             if why := process.outcome():
-                _log.warning("machines rented for job %s cost on: %s", job, redact(why))
+                _log.warning(
+                    "the instances of job %s are still running and billed: %s", job, redact(why)
+                )
             self._begin(row, process, now)
             return
         if row["state"] == "stopping":
@@ -332,14 +345,14 @@ class Jobs:
         if outcome:
             self._end(job, "failed", outcome)
         elif outcome is not None:
-            # Not by this run's frames: of a job that was broken off it had the last second only.
+            # Judge by all results: after a restart, this run may have covered only a second.
             self._end(job, *_judged(newest(process.results)))
         elif row["on_nodes"]:
-            self._begin(row, process, now)  # they went on with it while the portal was away
+            self._begin(row, process, now)  # the nodes kept running it while the portal was down
         elif row["started"] and now >= row["started"] + row["seconds"]:
             self._end(job, "done", "it was interrupted before its end")
         elif row["starts"] >= _STARTS:
-            self._end(job, "failed", f"it broke off {_STARTS} times")
+            self._end(job, "failed", f"its process crashed {_STARTS} times")
         else:
             self._begin(row, process, now)
 
@@ -352,7 +365,9 @@ class Jobs:
             self._end(row["id"], "failed", "its cameras are gone")
             return
         if row["on_nodes"] and self._cluster is None:
-            words = "it is on a cluster's nodes: begin the portal with --bundle to have its results"
+            words = (
+                "the job runs on a cluster: start the portal with --bundle to collect its results"
+            )
             self._end(row["id"], "failed", words)
             return
         cameras = {camera: _at_rate(*about, row["fps"]) for camera, about in found.items()}
@@ -361,16 +376,16 @@ class Jobs:
         process.start(left)
 
     def _measure(self, row: sqlite3.Row, process: JobProcess) -> None:
-        """Learns from a job that has run for a while what its program needs."""
+        """Measures a program's resource usage from a job that has been running for a while."""
         now = time.monotonic()
         due, begun, before = self._measured.get(row["id"], (0.0, now, None))
         if now < due:
             return
         used = process.usage()
         if used is None or not used.frames:
-            return  # models are loaded, cameras opened
+            return  # still loading models and opening cameras
         if before is None or before.readers != used.readers:
-            # What readers that have ended had used would count as this moment's.
+            # Restart the measurement: an exited capture worker would distort the totals.
             self._measured[row["id"]] = now + _MEASURE_S, now, used
             return
         self._measured[row["id"]] = now + _MEASURE_S, begun, before
@@ -393,13 +408,13 @@ class Jobs:
 
     def _set(self, job: int, **fields: object) -> None:
         names = ", ".join(f"{name} = ?" for name in fields)
-        # What was asked to stop stays so, whatever the thread was doing.
+        # A concurrent stop request must not be overwritten.
         kept = "" if "ended" in fields else " AND state != 'stopping'"
         query = f"UPDATE job SET {names} WHERE id = ?{kept}"
         self._database.read.execute(query, [*fields.values(), job])
 
     def _forget(self) -> None:
-        """Deletes the results of jobs that ended long ago."""
+        """Deletes the results of jobs that are past their retention period."""
         rows = self._database.read.execute(
             "SELECT id FROM job WHERE ended < ? AND state != 'deleted'", [time.time() - KEPT_S]
         ).fetchall()
@@ -409,16 +424,16 @@ class Jobs:
 
 
 def _judged(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
-    """Returns the state and the reason of a job that has run to its end, by its *last* records."""
+    """Returns the final state and reason of a completed job, from its *last* records."""
     if any(record["outputs"] for record in last):
         return "done", ""
-    late = "no picture was analysed in time: choose fewer cameras, or a lower rate"
+    late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
     why = next(iter(failures(last).values()), late)
-    return "failed", why if last else "no camera gave a picture"
+    return "failed", why if last else "no camera delivered a frame"
 
 
 def described(row: sqlite3.Row) -> dict[str, Any]:
-    """Describes a job in a few words."""
+    """Returns the summary of a job for the API."""
     names = (
         "id",
         "program",
@@ -442,8 +457,9 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
 
 
 def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
-    """Returns where a camera's pictures come from: single ones, as often as they are needed, where
-    that is seldom. What no admin stands for may not lead into a private network."""
+    """Returns the source URI for a camera at *fps*, preferring the snapshot URL at low rates. A
+    camera that is not trusted may not resolve to a private network.
+    """
     address = snapshot if snapshot and fps <= _SNAPSHOT_FPS else uri
     if address.startswith(("http://", "https://")) and "edge.interval=" not in address:
         address = with_option(address, f"interval={max(0.03, 1 / fps):.3f}s")
@@ -451,7 +467,7 @@ def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
 
 
 def _is_full(folder: Path) -> bool:
-    """Returns whether pictures must not take more of the disk: others need the rest."""
+    """Returns whether the disk is too full for more results."""
     disk = shutil.disk_usage(folder)
     return disk.free < _FREE * disk.total
 

@@ -1,4 +1,4 @@
-"""Finds the ONVIF cameras of the portal's own network, and lists them for an import."""
+"""Discovers ONVIF cameras on the portal's network and lists them for import."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def find_cameras(seconds: float = 3.0) -> list[str]:
         try:
             channel.sendto(_PROBE.format(id=uuid.uuid4()).encode(), _GROUP)
         except OSError as error:
-            raise PortalError(f"no probe can be sent into this network: {error.strerror}") from None
+            raise PortalError(f"cannot send the ONVIF discovery probe: {error.strerror}") from None
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0 and len(found) < _MOST:
             channel.settimeout(left)
@@ -54,8 +54,9 @@ def find_cameras(seconds: float = 3.0) -> list[str]:
 
 
 def _services(answer: bytes, sender: str) -> list[str]:
-    """Returns the services that a device names, at the address from which it answered: it may have
-    others that cannot be reached, and may not send anybody to a third one."""
+    """Returns a device's service URL at the address that it responded from. Its advertised
+    addresses may be unreachable, or point to a third party.
+    """
     try:
         document = read_xml(answer)
     except ElementTree.ParseError:
@@ -67,14 +68,15 @@ def _services(answer: bytes, sender: str) -> list[str]:
 
 
 def onvif_list(user: str, password: str, seconds: float = 3.0) -> bytes:
-    """Returns the cameras found, as a JSON list for
-    :func:`~edgesdk.portal.camera_list.read_camera_list`; their addresses hold the login."""
+    """Returns the discovered cameras as a JSON list for
+    :func:`~edgesdk.portal.camera_list.read_camera_list`. Their URLs contain the credentials.
+    """
     login = f"{quote(user, safe='')}:{quote(password, safe='')}@" if user else ""
 
     def describe(service: str) -> dict[str, object]:
         parts = split_url(service)
         camera = ask_onvif(f"http://{login}{parts.netloc}/", ports=(parts.port or 80,))
-        # The first profile is the main stream. A camera that names none is a mistake in the list.
+        # The first profile is the main stream. A camera without one becomes an invalid row.
         stream = camera.streams[0] if camera is not None and camera.streams else None
         uri = split_url(stream.uri) if stream else None
         return {
@@ -93,6 +95,6 @@ def onvif_list(user: str, password: str, seconds: float = 3.0) -> bytes:
     with ThreadPoolExecutor(16) as pool:
         found = list(pool.map(describe, services))
     if not any(one["url"] for one in found):
-        problem = found[0]["problem"] or "it does not say where its video is"
+        problem = found[0]["problem"] or "it reports no stream URL"
         raise PortalError(f"no ONVIF camera here can be used; {services[0]}: {problem}")
     return json.dumps(found).encode()

@@ -24,11 +24,11 @@ class Owned(NamedTuple):
 
 
 class Ownership:
-    """Holds the one rule for writes: an admin changes anything; anybody else creates, and changes
-    only what is their own. Thread-safe.
+    """The authorisation rule for writes: an admin may change anything; other users may create
+    resources and change only their own. Thread-safe.
 
-    What exists without an owner, because its account was removed or an earlier release stored it,
-    is the admins' until one of them assigns it.
+    A resource has no owner if its account was removed or an earlier release stored it. It then
+    belongs to the admins until one of them assigns it.
     """
 
     def __init__(self, database: Database, cameras: Cameras, programs: Programs) -> None:
@@ -41,7 +41,7 @@ class Ownership:
         if user.may("admin"):
             return
         if target is None:
-            raise PortalError(f"this needs the role admin; you are {user.role}", status=403)
+            raise PortalError(f"this requires the role admin; your role is {user.role}", status=403)
         if target.kind in ("list", "script"):
             self._check_named(user, target)
         elif target.kind == "job" and target.key is not None:
@@ -92,7 +92,7 @@ class Ownership:
             return
         what, owner = f"the {target.kind} {target.key!r}", self._owner(target)
         if self._is_trusted(target):
-            raise PortalError(f"{what} is an admin's: choose another name", status=403)
+            raise PortalError(f"{what} belongs to an admin: choose another name", status=403)
         if owner is None or owner != user.id:
             raise PortalError(
                 f"{what} is not yours: choose another name, or ask an admin to assign it to you",

@@ -21,8 +21,12 @@ _BUILT_IN = "edgesdk.programs"
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """Describes a program. *address* is what ``edgesdk run`` is given; *words* say what it does.
-    *script*: the file of one that runs in the sandbox."""
+    """A program that jobs can run.
+
+    address: the argument for ``edgesdk run``.
+    words: its description.
+    script: the file, if it is a sandboxed script.
+    """
 
     name: str
     address: str
@@ -31,10 +35,10 @@ class Program:
 
 
 class Programs:
-    """Holds edgesdk's own programs, those at *addresses* (``FILE.py:NAME``), whose files are run,
-    and the scripts in *folder*, which run in the sandbox only. Thread-safe.
+    """The built-in programs, the trusted applications at *addresses* (``FILE.py:NAME``), and the
+    scripts in *folder*, which only run in the sandbox. Thread-safe.
 
-    Raises GraphError for an address of no application.
+    Raises GraphError if an address does not name an application.
     """
 
     def __init__(self, folder: Path, addresses: Iterable[str] = ()) -> None:
@@ -54,7 +58,7 @@ class Programs:
         words = " ".join((application.__doc__ or "").split())
         title, colon, rest = words.partition(": ")
         if colon and title.lower() == application.name.replace("_", " "):
-            words = rest[:1].upper() + rest[1:]  # pages have the name above it
+            words = rest[:1].upper() + rest[1:]  # the page already shows the name
         self._found[application.name] = Program(application.name, address, words)
 
     def listed(self) -> list[Program]:
@@ -67,20 +71,22 @@ class Programs:
         known = {program.name: program for program in self.listed()}
         if name not in known:
             there = ", ".join(known)
-            raise PortalError(f"there is no program {name[:60]!r}; there are: {there}", status=404)
+            raise PortalError(
+                f"there is no program {name[:60]!r}; available programs: {there}", status=404
+            )
         return known[name]
 
     def add_script(self, name: str, text: bytes) -> None:
-        """Keeps an OpenCV script under *name*, and replaces an earlier one; nothing of it runs.
+        """Stores an OpenCV script under *name* without running it, replacing an earlier version.
 
-        Raises PortalError for a name that cannot be, and for what is no Python; ProgramError where
-        this machine has no sandbox.
+        Raises PortalError for an invalid name or invalid Python, and ProgramError if this machine
+        has no sandbox.
         """
         check_sandbox()
         if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_-]{0,40}", name) or name in self._found:
             raise PortalError(
                 f"the name {name[:50]!r}: expected up to 40 letters, digits, '-' and '_', and not "
-                "that of a program that is there"
+                "the name of a built-in program"
             )
         try:
             ast.parse(text)
@@ -94,6 +100,6 @@ class Programs:
 
 
 def _script(file: Path) -> Program:
-    words = "A script that was uploaded; it runs in a sandbox"
-    # The job has a copy: what is uploaded later does not change it.
+    words = "An uploaded script; it runs in a sandbox"
+    # The job uses a copy, so a later upload does not affect it.
     return Program(file.stem, "script.py:script", words, file)

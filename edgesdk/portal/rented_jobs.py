@@ -1,5 +1,8 @@
-"""Jobs on rented machines: each has an ``edgesdk manage`` of its own, which rents them, keeps the
-results here, and gives them back at the job's end, whether the portal runs or not."""
+"""Jobs on cloud instances.
+
+Each job has its own ``edgesdk manage`` process, which launches the instances, collects the results
+and terminates the instances at the end, even if the portal is not running.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,12 @@ _AGAIN_S = 20.0
 
 @dataclass(frozen=True)
 class Rental:
-    """Says what may be rented for jobs. *machines*: tables ``[machines.NAME]`` of a plan's input;
-    *options*: of ``edgesdk manage``, for where they are from; *usd*: for the jobs of 30 days."""
+    """The cloud settings for jobs.
+
+    machines: the ``[machines.NAME]`` tables of a plan file.
+    options: the provider options for ``edgesdk manage``.
+    usd: the budget for all jobs in 30 days.
+    """
 
     machines: str
     options: Sequence[str]
@@ -34,10 +41,11 @@ class Rental:
 
 
 class RentedJob(JobProcess):
-    """Runs a job on machines that are rented for it alone.
+    """Runs a job on its own cloud instances.
 
-    rental: None where the portal rents nothing any more; what was begun goes on. need: of the
-    program; usd: that the job may cost.
+    rental: None if the portal no longer launches instances; started jobs continue.
+    need: the program's resource usage.
+    usd: the job's budget.
     """
 
     def __init__(self, folder: Path, rental: Rental | None, need: Need, usd: float) -> None:
@@ -69,7 +77,9 @@ class RentedJob(JobProcess):
         ]
 
     def stop(self, *, force: bool = False) -> None:
-        """Asks the manager to give back the machines and to end; never ends it before."""
+        """Asks the manager to terminate the instances and exit. Never kills it, even with
+        *force*.
+        """
         if not self._ends:
             super().stop()
 
@@ -77,7 +87,9 @@ class RentedJob(JobProcess):
         return self._plan.exists() and (self.outcome() is None or bool(self._account().machines))
 
     def running(self) -> bool:
-        """Returns whether its manager runs, or has failed a moment ago and is begun again later."""
+        """Returns whether the manager is running, or has just failed and is waiting for a
+        restart.
+        """
         early = time.monotonic() < self._began + _AGAIN_S
         return super().running() or (early and bool(self.outcome()) and self.owes())
 
@@ -85,7 +97,7 @@ class RentedJob(JobProcess):
         return self._account().committed(time.monotonic())
 
     def usage(self) -> Usage | None:
-        return None  # that of other machines says nothing of this one
+        return None  # usage on other machines does not predict local usage
 
     def outcome(self) -> str | None:
         found = self._ended(ManageDocument)

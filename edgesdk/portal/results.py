@@ -1,4 +1,4 @@
-"""Gives people a job's results to take home: a table, JSON lines, and an archive of pictures."""
+"""Exports a job's results as CSV, JSON Lines or a ZIP archive of images."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 Names = Mapping[str, Mapping[str, Any]]
-"""What is known of a camera, by its name in the records: ``id``, ``name``, ``lat``, ``lon``."""
+"""Each camera's ``id``, ``name``, ``lat`` and ``lon``, by its name in the records."""
 
 _TAIL = 1 << 20
 _MOST_COLUMNS = 1000
@@ -62,7 +62,7 @@ def records(file: Path, begin: int = 0) -> Iterator[dict[str, Any]]:
 
 
 class FrameCounter:
-    """Counts how frames ended in *file*, which grows. Thread-safe."""
+    """Counts frames by final state in the growing *file*. Thread-safe."""
 
     def __init__(self, file: Path) -> None:
         self._file, self._read = file, 0
@@ -70,7 +70,7 @@ class FrameCounter:
         self._lock = threading.Lock()
 
     def frames(self) -> dict[str, dict[str, int]]:
-        """Returns how many frames of each camera ended in which way."""
+        """Returns the frame counts by camera and state."""
         with self._lock, suppress(FileNotFoundError), self._file.open("rb") as lines:
             lines.seek(self._read)
             for line in lines:
@@ -103,15 +103,16 @@ def recent(file: Path) -> list[dict[str, Any]]:
 
 
 def failures(some: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    """Returns why the program failed on the last frame of a camera, for each on which it did."""
+    """Returns the error for each camera whose last frame failed in the program."""
     last = {record["camera"]: record for record in some if record["state"] != "dropped"}
     failed = {camera: one for camera, one in last.items() if one["state"] == "failed"}
     return {camera: str(one["reason"]) for camera, one in failed.items()}
 
 
 def course(some: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
-    """Returns how the first number in *some* records went: ``name``, ``seconds``, and ``values``,
-    the means of 60 equal times at most."""
+    """Returns the time series of the first numeric output: ``name``, ``seconds`` and ``values``,
+    which are the means of up to 60 equal intervals.
+    """
     name = next((key for record in some for key, value in _figures(record).items()), None)
     points = [
         (r["captured"]["utc_ns"] / 1e9, _figures(r)[name]) for r in some if name in _figures(r)
@@ -152,8 +153,9 @@ def results_jsonl(file: Path, names: Names, reasons: Callable[[str], str] = str)
 
 
 def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -> Iterator[bytes]:
-    """Yields a table: a row a record, a column for each number and text in the outputs, up to
-    1,000 of them. *reasons*: as for :func:`results_jsonl`."""
+    """Yields a CSV table with one row per record and one column per number or string in the
+    outputs, up to 1,000 columns. *reasons*: as for :func:`results_jsonl`.
+    """
     columns: dict[str, None] = {}
     for record in records(file):
         columns.update(dict.fromkeys(_numbers(record["outputs"])))
@@ -178,7 +180,7 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
 
 
 def pictures_zip(file: Path, names: Names) -> Iterator[bytes]:
-    """Yields an archive of all pictures, ``CAMERA/TIME-OUTPUT.jpg``, while it is made."""
+    """Streams a ZIP archive of all images, named ``CAMERA/TIME-OUTPUT.jpg``."""
     out = _Pieces()
     with zipfile.ZipFile(out, "w", zipfile.ZIP_STORED) as archive:
         for record in records(file):
@@ -198,22 +200,21 @@ def pictures_zip(file: Path, names: Names) -> Iterator[bytes]:
 
 
 def picture_bytes(results: Path, picture: Mapping[str, Any]) -> bytes | None:
-    """Returns the JPEG that a record in the file *results* names, or has in it; None where it is
-    not there any more."""
+    """Returns the JPEG that a record in *results* references or embeds; None if it is missing."""
     name = picture.get("file")
     try:
         if name is None:
             return base64.b64decode(str(picture.get("jpeg") or "")) or None
         path = (results.parent / str(name)).resolve()
         if not path.is_relative_to(results.with_suffix(".pictures").resolve()):
-            return None  # a script's record may say anything, and beside it are passwords
+            return None  # a script controls the path, and nearby files contain passwords
         return path.read_bytes()
     except (OSError, ValueError, binascii.Error):
         return None
 
 
 def _pictures(value: Any, name: str = "") -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yields the pictures in a record's outputs, and what each is called."""
+    """Yields the name and value of each image in a record's outputs."""
     if isinstance(value, dict):
         if value.get("type") == "picture":
             yield name or "picture", value
@@ -233,7 +234,7 @@ def _numbers(outputs: Any, name: str = "") -> dict[str, Any]:
     found: dict[str, Any] = {}
     for key, value in outputs.items():
         if key != "type":
-            # An application's only output is called "output", which says nothing.
+            # The default name of a single output, "output", adds no information.
             inner = key if name in ("", "output") else f"{name}.{key}"
             found.update(_numbers(value, inner))
     return found
@@ -245,7 +246,7 @@ def numbers_of(record: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def pictures_of(record: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
-    """Returns the pictures of one record by their names."""
+    """Returns the images of one record by name."""
     return dict(_pictures(record["outputs"]))
 
 
@@ -258,12 +259,14 @@ def _time(record: Mapping[str, Any]) -> datetime:
 
 
 def _cell(value: Any) -> Any:
-    """Returns a cell that no spreadsheet takes for a formula: cameras' names are strangers'."""
+    """Escapes a cell so that spreadsheets do not run it as a formula. Camera names are
+    untrusted.
+    """
     return f"'{value}" if isinstance(value, str) and value[:1] in _FORMULA else value
 
 
 class _Pieces(io.RawIOBase):
-    """Holds what was written and not taken yet. It cannot seek, and so the archive needs not."""
+    """A write buffer that is drained in pieces. It is not seekable, so zipfile streams."""
 
     def __init__(self) -> None:
         self._held: list[bytes] = []

@@ -1,4 +1,4 @@
-"""Puts the portal together, and runs it."""
+"""Assembles and runs the portal."""
 
 from __future__ import annotations
 
@@ -38,12 +38,15 @@ def run_portal(
     rental: Rental | None = None,
     demo: bool = False,
 ) -> Iterator[tuple[Portal, str]]:
-    """Serves the portal of *folder* on *listen* while entered; gives its parts and its address.
+    """Serves the portal in *folder* on *listen*, and yields its components and URL.
 
-    names: of a proxy on this machine that serves it by HTTPS. programs: addresses of applications
-    to offer too. cluster: runs what this machine does not hold; rental: of machines for the rest.
-    demo: with cameras of its own, open to guests; its jobs end with it, others go on.
-    Raises EdgeError where *folder* cannot be used or *listen* is taken.
+    names: the host names of a local HTTPS reverse proxy.
+    programs: the addresses of additional applications.
+    cluster: runs the jobs that do not fit on this machine.
+    rental: launches instances for the remaining jobs.
+    demo: add synthetic cameras and admit guests. Only a demo's jobs stop with the portal.
+
+    Raises EdgeError if *folder* cannot be used or *listen* is in use.
     """
     with ExitStack() as stack:
         _occupy(folder, stack)
@@ -63,30 +66,32 @@ def run_portal(
         stack.callback(snapshots.close)
         jobs.start()
         stack.callback(jobs.close, end_jobs=demo)
-        cameras.points()  # the first visitor need not wait for them
+        cameras.points()  # warm the cache for the first visitor
         yield parts, server.url
 
 
 def _occupy(folder: Path, stack: ExitStack) -> None:
-    """Keeps other portals out of *folder*: two would start each job twice."""
+    """Locks *folder*, because two portals would start each job twice."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = stack.enter_context((folder / "lock").open("w"))
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise PortalError(f"another portal runs in {folder}: end it, or choose another") from None
+        raise PortalError(
+            f"another portal is running in {folder}: stop it, or choose another folder"
+        ) from None
     except OSError as error:
         raise PortalError(f"{folder}: {error.strerror}; choose another folder") from None
 
 
 def _add_demo_cameras(cameras: Cameras, stack: ExitStack) -> None:
-    """Serves the demo's cameras and imports them; a filmed one follows once its video is there."""
+    """Serves and imports the demo cameras. The video camera is added once it is downloaded."""
     shown = stack.enter_context(contextlib.closing(DemoCameras()))
     shown.start()
     cameras.store("demo", shown.listed(), trusted=True)
 
     def add_film() -> None:
-        with contextlib.suppress(EdgeError):  # no package registry: the drawn ones are enough
+        with contextlib.suppress(EdgeError):  # offline: the synthetic cameras are enough
             shown.add_film(ModelRegistry().asset("bikes.mp4"))
             cameras.store("demo", shown.listed(), trusted=True)
 

@@ -1,4 +1,4 @@
-"""Pictures of cameras: fetched when looked at, and once a day to know that a camera is there."""
+"""Camera snapshots, fetched on demand and once a day as a health check."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ _KEPT_BYTES = 64 << 20
 _WORKERS = 6
 _VIDEO_S = 15.0
 _PERIOD_S = 1.0
-_A_SECOND = 3  # cameras a second at most that are looked at because it is time to
+_A_SECOND = 3  # maximum scheduled health checks per second
 
 
 class Snapshots:
-    """Fetches pictures, keeps them for a minute, and notes how each camera does. Thread-safe."""
+    """Fetches snapshots, caches them for a minute, and records each camera's health.
+    Thread-safe.
+    """
 
     def __init__(self, cameras: Cameras) -> None:
         self._cameras = cameras
@@ -38,17 +40,17 @@ class Snapshots:
         self._thread = threading.Thread(target=self._look_at_all, name="health", daemon=True)
 
     def start(self) -> None:
-        """Begins to look at each camera once a day, at those that fail sooner."""
+        """Starts checking each camera once a day, and failed cameras more often."""
         self._thread.start()
 
     def close(self) -> None:
         self._ended.set()
 
     def picture(self, camera: int) -> bytes:
-        """Returns a JPEG of *camera*, a minute old at most. Blocks for seconds.
+        """Returns a JPEG from *camera* that is at most a minute old. May block for seconds.
 
-        Raises PortalError where there is no such camera, or it may not be opened; CaptureError
-        where it gives no picture.
+        Raises PortalError if the camera does not exist or may not be opened, and CaptureError if it
+        delivers no frame.
         """
         kept = self._recent(camera)
         if kept:
@@ -58,7 +60,7 @@ class Snapshots:
             raise PortalError(f"there is no camera {camera}", status=404)
         uri, snapshot, trusted = found
         address = snapshot or uri
-        # A camera's web server answers one after the other.
+        # A camera's web server handles one request at a time.
         with self._lock:
             host = self._hosts.setdefault(
                 urlsplit(address).netloc.rpartition("@")[2], threading.Lock()
@@ -106,15 +108,16 @@ class Snapshots:
             try:
                 self.picture(camera)
             except EdgeError:
-                pass  # noted already
+                pass  # already recorded
             except Exception as error:
                 self._cameras.saw(camera, type(error).__name__)
 
 
 def _first_frame(address: str) -> bytes:
-    """Returns the first frame of a video as a JPEG, decoded in a process of its own: hostile bytes
-    may crash a decoder."""
-    # The address comes by standard input: arguments are seen by all users of the machine.
+    """Returns a video's first frame as a JPEG. It is decoded in a separate process, because
+    malicious data may crash a decoder.
+    """
+    # Pass the URL on standard input, because all local users can see arguments.
     try:
         done = subprocess.run(
             [sys.executable, "-m", "edgesdk.portal.first_frame"],
@@ -124,7 +127,7 @@ def _first_frame(address: str) -> bytes:
             env={**os.environ, "OPENCV_FOR_THREADS_NUM": "1"},
         )
     except subprocess.TimeoutExpired:
-        raise CaptureError(f"no picture within {_VIDEO_S:g} s") from None
+        raise CaptureError(f"no frame within {_VIDEO_S:g} s") from None
     if done.returncode or not done.stdout:
         last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise CaptureError(last[:200] or "its video cannot be decoded")

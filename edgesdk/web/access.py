@@ -1,4 +1,4 @@
-"""Decides who may use a node's web UI: its own user and root, and whoever has its token."""
+"""Access control for a node's web UI: its own user, root, and any client with the token."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ _REFUSAL = (
 
 @dataclass(frozen=True)
 class WebAccess:
-    """Describes who is admitted.
+    """The access policy.
 
-    token: admits any client; empty for none. token_required: asked at each request; while it
-    returns true, only the token admits, on every route.
+    token: admits any client; empty for no token.
+    token_required: called for each request. While it returns true, every route requires the token.
     """
 
     token: str = field(default="", repr=False)

@@ -1,4 +1,4 @@
-"""Draws a frame and its boxes as a JPEG picture, small enough for a browser."""
+"""Draws a frame with its detections as a JPEG for the web UI."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Colour = tuple[int, int, int]
 
 
 def draw(frame: PreviewFrame, most_width: int = 960, *, regions: bool = False) -> bytes:
-    """Draws *frame*, at most 960 pixels wide, with boxes, labels and track numbers; returns a JPEG.
+    """Draws *frame* with its bounding boxes, labels and track ids, and returns a JPEG.
 
     It is at most *most_width* pixels wide; a small one is enlarged, so that labels do not cover it.
     *regions* adds the outlines of the regions that detectors examined.
@@ -54,7 +54,7 @@ def draw(frame: PreviewFrame, most_width: int = 960, *, regions: bool = False) -
 
 
 def placeholder(text: str) -> bytes:
-    """Draws a dark picture with *text*."""
+    """Returns a dark JPEG that shows *text*."""
     canvas = np.full((360, 640, 3), 28, np.uint8)
     (width, _), _ = cv2.getTextSize(text, _FONT, 0.7, 1)
     cv2.putText(canvas, text, ((640 - width) // 2, 188), _FONT, 0.7, _GREY, 1, cv2.LINE_AA)
@@ -69,7 +69,7 @@ def _draw_shape(canvas: Picture, shape: PreviewShape, measured: Mapping[str, Any
         filled = canvas.copy()
         cv2.fillPoly(filled, [corners], _SHAPE, cv2.LINE_AA)
         cv2.addWeighted(filled, 0.15, canvas, 0.85, 0, dst=canvas)
-    for colour, thickness in ((_DARK, 4), (_SHAPE, 2)):  # seen on light and dark pictures
+    for colour, thickness in ((_DARK, 4), (_SHAPE, 2)):  # visible on light and dark frames
         cv2.polylines(canvas, [corners], not shape.is_line, colour, thickness, cv2.LINE_AA)
         if shape.is_line:
             _draw_arrow(canvas, points, colour, thickness)
@@ -111,7 +111,7 @@ def _draw_regions(canvas: Picture, regions: Detections, scale: float) -> None:
 
 
 def _draw_boxes(canvas: Picture, detections: Detections, scale: float) -> None:
-    # A box far outside, or not a number, must not reach OpenCV's 32-bit coordinates.
+    # Huge or NaN coordinates would overflow OpenCV's 32-bit integers.
     limit = 2.0 * max(canvas.shape[:2])
     boxes = np.nan_to_num(detections.boxes[:_BOXES] * scale, nan=0.0, posinf=limit, neginf=-limit)
     corners = np.clip(boxes, -limit, limit).round().astype(int)
@@ -125,7 +125,7 @@ def _draw_boxes(canvas: Picture, detections: Detections, scale: float) -> None:
 
 
 def _draw_label(canvas: Picture, words: str, x: int, y: int, colour: Colour) -> None:
-    words = words.encode("ascii", "replace").decode()  # what the font has
+    words = words.encode("ascii", "replace").decode()  # the font is ASCII only
     (width, height), below = cv2.getTextSize(words, _FONT, 0.45, 1)
     x = max(0, min(x, canvas.shape[1] - width - 6))
     top = y - height - below - 4
@@ -147,5 +147,5 @@ def _colour(key: str | int) -> Colour:
 def _encode(canvas: Picture) -> bytes:
     done, data = cv2.imencode(".jpg", canvas, (cv2.IMWRITE_JPEG_QUALITY, _QUALITY))
     if not done:
-        raise ValueError(f"a picture of {canvas.shape[1]}x{canvas.shape[0]} cannot be encoded")
+        raise ValueError(f"cannot encode an image of {canvas.shape[1]}x{canvas.shape[0]}")
     return data.tobytes()

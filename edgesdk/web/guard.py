@@ -1,4 +1,4 @@
-"""Decides under which names a web surface answers, and what browsers may do with its pages."""
+"""Host header validation and browser security headers for the web servers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-# The page's own files only, and nobody else's page may show what is served here.
+# Pages may load only same-origin resources, and other origins may not embed them.
 _HEADERS = (
     (b"content-security-policy", b"default-src 'none'; script-src 'self'; style-src 'self'; "
      b"img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
@@ -22,7 +22,7 @@ _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[^:]+)(?::[0-9]{1,5})?")
 
 
 class HostGuard:
-    """Turns away requests under a name that is not in *names* (DNS rebinding); adds headers."""
+    """Rejects requests whose host is not in *names* (DNS rebinding), and adds security headers."""
 
     def __init__(self, app: ASGIApp, names: Iterable[str]) -> None:
         self._app = app
@@ -38,7 +38,7 @@ class HostGuard:
         if scope["type"] != "http":
             return
         if not self._is_own(scope):
-            answer = PlainTextResponse("only this machine may open this page\n", 421)
+            answer = PlainTextResponse("this host name is not allowed: use localhost\n", 421)
             await answer(scope, receive, guarded)
             return
         await self._app(scope, receive, guarded)

@@ -1,8 +1,8 @@
-"""Streams live pictures of cameras, which are made only while somebody watches.
+"""Live camera previews, rendered only while there are viewers.
 
-Each camera that is looked at has one task which makes one picture for all its viewers; a viewer
-that is slow gets the newest picture when it is ready for one, and misses those between. All of it
-runs in the event loop's thread, but for drawing, which has a thread of its own.
+Each watched camera has one task that renders images for all its viewers. A slow viewer gets the
+latest image and skips those in between. Everything runs in the event loop's thread, except drawing,
+which has its own.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _PERIOD_S = 1 / 15
 _REPEAT_S = 2.0
 _STUCK_S = 10.0
 _LINGER_S = 3.0
-_FIRST_S = 1.5  # so long the first picture of a camera that streams may take
+_FIRST_S = 1.5  # wait this long for a streaming camera's first frame
 _BOUNDARY = b"edgesdk-picture"
 _SMALL, _LARGE = 960, 1920  # pixels wide, at most
 
@@ -49,9 +49,10 @@ class PreviewHub:
         self._drawing = ThreadPoolExecutor(1, thread_name_prefix="preview")
 
     def stream(self, camera: str, *, large: bool = False, regions: bool = False) -> Response:
-        """Returns a response that shows *camera* until the viewer leaves. Raises TooManyViewers.
+        """Returns an MJPEG response for *camera*. Raises TooManyViewers.
 
-        large: as many pixels as a full screen has. regions: draw the detectors' regions.
+        large: use full-screen resolution.
+        regions: draw the detectors' regions.
         """
         if self._viewers >= _VIEWERS:
             raise TooManyViewers(f"{_VIEWERS} viewers are connected already, which is the limit")
@@ -64,9 +65,9 @@ class PreviewHub:
         self._part(pictures)
 
     async def still(self, camera: str, *, large: bool = False, regions: bool = False) -> bytes:
-        """Returns the newest picture; empty if none comes within two seconds.
+        """Returns the latest JPEG, or empty bytes if none arrives within two seconds.
 
-        Pictures go on being made for a moment, for who asks again and again.
+        Rendering continues briefly afterwards, for clients that poll.
         """
         pictures = self._join(camera, large, regions)
         try:
@@ -112,7 +113,7 @@ class PreviewHub:
 
 
 class _Pictures:
-    """Holds the newest picture of one camera, for all its viewers."""
+    """The latest image of one camera, shared by all its viewers."""
 
     def __init__(self, view: NodeView, key: _Key, drawing: ThreadPoolExecutor) -> None:
         self.key = key
@@ -127,7 +128,9 @@ class _Pictures:
         self._task = asyncio.get_running_loop().create_task(self._make())
 
     async def next(self, after: int) -> tuple[int, bytes]:
-        """Returns the newest picture and its number, once that is above *after* or time is up."""
+        """Returns the latest image and its number, once that exceeds *after* or the wait times
+        out.
+        """
         if self._number <= after and not self.ended:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), _REPEAT_S)
@@ -171,7 +174,7 @@ class _Pictures:
         loop = asyncio.get_running_loop()
         try:
             self.newest = await loop.run_in_executor(self._drawing, make)
-        except Exception as error:  # one bad picture must not end the preview
+        except Exception as error:  # one bad frame must not end the preview
             _log.warning("preview of %s: %s: %s", self.camera, type(error).__name__, error)
             return
         self._announce()

@@ -1,4 +1,4 @@
-"""Runs a web surface: its socket, its thread and its limits."""
+"""Runs an HTTP server in a thread, with limits on connections and requests."""
 
 from __future__ import annotations
 
@@ -92,9 +92,10 @@ class HttpServer:
         listener = socket.socket(family, socket.SOCK_STREAM)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            # Inherited by connections: a slow viewer has few old pictures under way.
+            # Inherited by connections. A small buffer keeps stale frames from queuing for a slow
+            # viewer.
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
-            # Inherited too. Or an answer's body waits 40 ms for the acknowledgement of its head.
+            # Also inherited. Without it, the body waits 40 ms for the ACK of the headers.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             listener.bind((self._host, self._port))
             listener.listen(_CONNECTIONS)
@@ -119,14 +120,14 @@ class HttpServer:
         asyncio.run(serve())
 
     def _hang_up(self) -> None:
-        """Ends answers that would go on for ever. Called in the event loop's thread."""
+        """Ends streaming responses. Called in the event loop's thread."""
 
 
 class WebServer(HttpServer):
-    """Serves *view*, and *past* if given, on *listen*, to those whom *access* admits: by default
-    this process's user and root.
+    """Serves *view* and the recordings in *past* on *listen*.
 
-    Nothing it does slows the node: pictures are made when somebody looks, from the newest frame.
+    *access* decides which clients are admitted. The default is this process's user and root.
+    Previews are rendered on demand from the latest frame, so they never block the node.
     """
 
     def __init__(
@@ -150,7 +151,7 @@ class WebServer(HttpServer):
 
 
 class _PatientProtocol(H11Protocol):
-    """Hangs up on who connects, or begins a request, and does not say what he wants."""
+    """Closes connections that do not complete a request in time."""
 
     _patience: asyncio.TimerHandle | None = None
 

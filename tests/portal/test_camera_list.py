@@ -115,9 +115,9 @@ def test_an_admin_may_name_what_is_on_the_machine_itself() -> None:
         (b"[1, 2", "cannot be read"),
         (b'{"a": 1}', "no list of cameras"),
         (b"url," * 1000, "1001 columns"),
-        (b"\xff\xfe\x00binary", "no text"),
-        (b"PK\x03\x04\x14\0a spreadsheet", "save it as CSV"),
-        ("name,url\n".encode("utf-16-le"), "save it as CSV"),
+        (b"\xff\xfe\x00binary", "not a text file"),
+        (b"PK\x03\x04\x14\0a spreadsheet", "spreadsheet as CSV"),
+        ("name,url\n".encode("utf-16-le"), "spreadsheet as CSV"),
         (b'name,url\na,b\nc,"' + b"d\n" * 99999, "line 3: .* quotation mark"),
     ],
 )

@@ -130,7 +130,7 @@ def test_a_list_that_comes_again_changes_its_cameras_and_deletes_none(
     assert states["Nowhere"] == "gone"
     assert "Suva" in states
     sent = portal.client("author").post("/api/imports?source=roads&store=1", content=LIST)
-    assert (sent.status_code, "an admin's" in sent.text) == (403, True)
+    assert (sent.status_code, "belongs to an admin" in sent.text) == (403, True)
 
 
 def test_another_sites_page_can_do_nothing_in_its_visitors_name(portal: RunningPortal) -> None:
@@ -259,7 +259,7 @@ def test_machines_that_see_no_camera_are_not_paid_for_until_the_jobs_end(
         "VALUES ('image_archival', 1, 86400, '[1]', 'starting', 0, 9)"
     )
     wait_for(lambda: jobs.row(1)["state"] == "stopping", "its end", every=0.05)
-    assert "can the rented machines reach" in jobs.row(1)["reason"]
+    assert "cloud instances can reach" in jobs.row(1)["reason"]
 
 
 def test_a_script_reads_no_password_by_calling_its_file_a_picture(tmp_path: Path) -> None:

@@ -1,10 +1,10 @@
-// The page of cameras: the map, the list of what is in view, and a new job on those that were chosen.
+// The cameras page: the map, the list of cameras in view, and the form for a new job.
 
 import { ask, begin, byId, cameras, clock, dollars, duration, make, number, picture, post, tell, trying } from "/page/common.js";
 import { WorldMap } from "/page/world.js";
 
 const listed = 40;
-const known = new Map(); // what was told of a camera, by its index
+const known = new Map(); // camera details, by index
 const [filters, list, dialog, jobDialog, form] = ["filters", "cameras", "camera", "job", "new"].map(byId);
 let portal = null;
 let found = []; // indices of cameras in view, and of those without a place
@@ -16,7 +16,7 @@ const map = new WorldMap(document.querySelector("canvas"), {
   boxed(indices) {
     choose(indices, true);
     if (map.boxing) byId("area").click();
-    tell(indices.length ? `${cameras(indices.length)} in this area ${indices.length === 1 ? "is" : "are"} chosen` : "no camera is in this area");
+    tell(indices.length ? `${cameras(indices.length)} in this area ${indices.length === 1 ? "is" : "are"} selected` : "no camera is in this area");
   },
 });
 
@@ -31,7 +31,7 @@ async function describe(indices) {
   return indices.map((index) => known.get(index));
 }
 
-// Which cameras the filters find: a mark for each. Only the newest question counts.
+// Marks the cameras that match the filters. Only the latest request counts.
 let asking = null;
 async function filter() {
   asking?.abort();
@@ -48,23 +48,23 @@ async function filter() {
   update();
 }
 
-// Says at once what is in view; the cards follow when the map has come to rest.
+// Updates the count at once; the cards follow when the map stops moving.
 let resting = 0;
 function update() {
   if (!portal) return;
   if (!map.count) {
     byId("count").textContent = "No cameras yet";
     byId("more").hidden = false;
-    byId("more").textContent = portal.may("author") ? "Import a list in the settings." : "An admin has to import some.";
+    byId("more").textContent = portal.may("author") ? "Import a list in the settings." : "Ask an admin to import cameras.";
     return;
   }
   const inView = map.within();
   const nowhere = [];
   for (let i = 0; i < map.count; i += 1) if (map.shown[i] && Number.isNaN(map.x[i])) nowhere.push(i);
   found = inView.concat(nowhere);
-  byId("count").textContent = `${cameras(inView.length)} in view${nowhere.length ? `, ${number(nowhere.length)} without a place` : ""}`;
+  byId("count").textContent = `${cameras(inView.length)} in view${nowhere.length ? `, ${number(nowhere.length)} without a location` : ""}`;
   byId("all").hidden = !found.length;
-  byId("all").textContent = found.length === 1 ? "Choose it" : `Choose all ${number(found.length)}`;
+  byId("all").textContent = found.length === 1 ? "Select it" : `Select all ${number(found.length)}`;
   byId("more").hidden = found.length <= listed;
   byId("more").textContent = `The first ${listed} are shown: zoom in, or search.`;
   clearTimeout(resting);
@@ -86,7 +86,7 @@ function card(camera, index) {
   const words = make("span", {}, make("b", { text: camera.name }), make("span", { className: "quiet" }, state, [camera.place, camera.country].filter(Boolean).join(", ") || camera.source));
   const fails = ["failed", "gone"].includes(camera.state);
   const thumb = make("span", { className: fails ? "thumb dark" : "thumb" }, fails ? null : picture(`/api/cameras/${camera.id}/snapshot.jpg`, ""));
-  const box = make("input", { type: "checkbox", checked: Boolean(map.chosen[index]), "aria-label": `Choose ${camera.name}`, on: { change: (event) => choose([index], event.target.checked) } });
+  const box = make("input", { type: "checkbox", checked: Boolean(map.chosen[index]), "aria-label": `Select ${camera.name}`, on: { change: (event) => choose([index], event.target.checked) } });
   return make("li", { "data-index": String(index) }, make("button", { type: "button", on: { click: () => show(index) } }, thumb, words), box);
 }
 
@@ -96,9 +96,9 @@ function choose(indices, on) {
   for (const index of indices) map.chosen[index] = on ? 1 : 0;
   const count = map.chosen.reduce((sum, one) => sum + one, 0);
   byId("chosen").hidden = !count;
-  // Kept while the results of a trial are looked at.
+  // Preserves the selection while the user views a trial's results.
   if (count <= 20000) sessionStorage.setItem("chosen", chosenIds());
-  byId("chosen").querySelector("b").textContent = `${number(count)} chosen`;
+  byId("chosen").querySelector("b").textContent = `${number(count)} selected`;
   for (const box of list.querySelectorAll("input")) box.checked = Boolean(map.chosen[box.closest("li").dataset.index]);
   map.redraw();
 }
@@ -108,11 +108,11 @@ const show = trying(async (index) => {
   open = index;
   byId("camera-name").textContent = camera.name;
   dialog.querySelector(".where").textContent = [camera.place, camera.country].filter(Boolean).join(", ");
-  dialog.querySelector(".cause").textContent = camera.state === "failed" ? `It fails: ${camera.cause}` : "";
-  const image = make("img", { alt: `What ${camera.name} shows`, src: `/api/cameras/${camera.id}/snapshot.jpg` });
+  dialog.querySelector(".cause").textContent = camera.state === "failed" ? `Error: ${camera.cause}` : "";
+  const image = make("img", { alt: `Snapshot of ${camera.name}`, src: `/api/cameras/${camera.id}/snapshot.jpg` });
   dialog.querySelector(".picture").replaceChildren(image);
   const facts = {
-    "Last picture": clock(camera.seen_at),
+    "Last frame": clock(camera.seen_at),
     Size: camera.width && `${camera.width}×${camera.height}`,
     Tags: camera.tags.join(", "),
     Licence: camera.licence,
@@ -120,7 +120,7 @@ const show = trying(async (index) => {
     Address: camera.address,
   };
   dialog.querySelector("dl").replaceChildren(...Object.entries(facts).filter(([, value]) => value).flatMap(([name, value]) => [make("dt", { text: name }), make("dd", { text: value })]));
-  dialog.querySelector(".choose").textContent = map.chosen[index] ? "Choose no more" : "Choose";
+  dialog.querySelector(".choose").textContent = map.chosen[index] ? "Deselect" : "Select";
   dialog.querySelector("details").hidden = !portal.may("admin");
   const fields = byId("edit").elements;
   for (const name of ["name", "place", "lat", "lon"]) fields[name].value = camera[name] ?? "";
@@ -130,7 +130,7 @@ const show = trying(async (index) => {
 
 // ---- a new job
 
-const rates = [[0.01, "one in 100 s"], [0.1, "one in 10 s"], [0.2, "one in 5 s"], [0.5, "one in 2 s"], [1, "1 a second"], [2, "2 a second"], [5, "5 a second"], [10, "10 a second"]];
+const rates = [[0.01, "1 per 100 s"], [0.1, "1 per 10 s"], [0.2, "1 per 5 s"], [0.5, "1 per 2 s"], [1, "1 per second"], [2, "2 per second"], [5, "5 per second"], [10, "10 per second"]];
 const times = [60, 600, 3600, 6 * 3600, 86400, 7 * 86400];
 let wanted = [];
 
@@ -153,24 +153,24 @@ const price = trying(async () => {
   const box = byId("price");
   const cost = await post("estimates", job());
   if (mine !== priced) return;
-  const needs = `It needs ${number(cost.cores)} cores and ${number(cost.memory)} GB; ${number(cost.free_cores)} cores are free here${cost.node_cores ? `, ${number(cost.node_cores)} on the cluster's nodes` : ""}.`;
-  const basis = cost.measured ? "Measured when it ran here." : "Assumed, until the program has run here: try it on one camera.";
-  const machines = cost.machines && `${Object.entries(cost.machines).map(([type, count]) => `${count} × ${type}`).join(", ")} for ${dollars(cost.usd_per_hour)} an hour`;
-  const rented = machines && `${machines}, ${dollars(cost.usd)} in all`;
+  const needs = `The job needs ${number(cost.cores)} cores and ${number(cost.memory)} GB; ${number(cost.free_cores)} cores are free on this machine${cost.node_cores ? `, ${number(cost.node_cores)} on the cluster's nodes` : ""}.`;
+  const basis = cost.measured ? "Based on an earlier run." : "This is an estimate: try the program on one camera to measure it.";
+  const machines = cost.machines && `${Object.entries(cost.machines).map(([type, count]) => `${count} × ${type}`).join(", ")} for ${dollars(cost.usd_per_hour)} per hour`;
+  const rented = machines && `${machines}, ${dollars(cost.usd)} in total`;
   byId("start").disabled = cost.place === "nowhere";
   if (cost.place === "rented") {
-    box.replaceChildren(make("b", { text: `${dollars(cost.usd)} at most, for rented machines` }), make("p", { className: "quiet", text: `${needs} ${basis} It gets ${machines}; hours are billed as they begin, and one machine may have to be replaced.` }));
+    box.replaceChildren(make("b", { text: `${dollars(cost.usd)} at most, for cloud instances` }), make("p", { className: "quiet", text: `${needs} ${basis} It uses ${machines}. Each started hour is billed, and the total allows for one replacement instance.` }));
   } else if (cost.place !== "nowhere") {
     const where = cost.place === "here" ? "this machine" : "the cluster's nodes";
     box.replaceChildren(make("b", { text: `$0: it runs on ${where}` }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
-    if (rented) box.append(make("p", { className: "quiet", text: `Rented, it would take ${rented}.` }));
+    if (rented) box.append(make("p", { className: "quiet", text: `In the cloud, it would need ${rented}.` }));
   } else {
-    box.replaceChildren(make("b", { text: "There is no room for it" }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
-    if (rented) box.append(make("p", { text: `It would take ${rented} (${cost.prices}).` }));
+    box.replaceChildren(make("b", { text: "Not enough capacity" }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
+    if (rented) box.append(make("p", { text: `In the cloud, it would need ${rented} (${cost.prices}).` }));
   }
   if (["here", "nodes"].includes(cost.place)) return;
   const slower = rates.findLast(([fps]) => fps <= cost.most_fps);
-  if (slower) box.append(make("button", { type: "button", text: `Take ${slower[1]}: that runs here`, on: { click: () => { form.elements.fps.value = slower[0]; price(); } } }));
+  if (slower) box.append(make("button", { type: "button", text: `Use ${slower[1]}, which fits on this machine`, on: { click: () => { form.elements.fps.value = slower[0]; price(); } } }));
 });
 
 const start = (trial) => trying(async () => {
@@ -178,7 +178,7 @@ const start = (trial) => trying(async () => {
   location.assign(`/jobs/${id}`);
 });
 
-// ---- the beginning
+// ---- start-up
 
 function fill(select, values) {
   select.append(...values.map(([value, text]) => make("option", { value: String(value), text })));
@@ -239,13 +239,13 @@ trying(async () => {
 
 const title = (name) => name.replaceAll("_", " ").replace(/^./, (letter) => letter.toUpperCase());
 
-// Opens the form of a new job as an earlier one was.
+// Opens the form for a new job with the settings of an earlier one.
 async function repeat(id) {
   const before = await ask(`jobs/${id}`);
   const choices = form.elements;
   choices.program.value = before.program;
   for (const name of before.trial ? ["fps"] : ["fps", "seconds"]) {
-    if (![...choices[name].options].some((option) => Number(option.value) === before[name])) fill(choices[name], [[before[name], name === "fps" ? `${before[name]} a second` : duration(before[name])]]);
+    if (![...choices[name].options].some((option) => Number(option.value) === before[name])) fill(choices[name], [[before[name], name === "fps" ? `${before[name]} per second` : duration(before[name])]]);
     choices[name].value = before[name];
   }
   newJob(before.trial && chosenIds().length ? chosenIds() : before.camera_ids);

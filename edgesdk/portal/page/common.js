@@ -1,4 +1,4 @@
-// What all pages share: questions to the portal, elements, the header, and forms of text.
+// Shared by all pages: API requests, element creation, the header and text formatting.
 
 export async function ask(path, { method = "GET", body, signal } = {}) {
   const raw = body instanceof Blob || body === undefined;
@@ -12,7 +12,7 @@ export async function ask(path, { method = "GET", body, signal } = {}) {
 
 export const post = (path, body = {}) => ask(path, { method: "POST", body });
 
-// Text is set as text everywhere: names of cameras are strangers'.
+// Text is never set as HTML, because camera names are untrusted.
 export function make(tag, fields = {}, ...children) {
   const made = document.createElement(tag);
   for (const [name, value] of Object.entries(fields)) {
@@ -52,7 +52,7 @@ export function tell(words, bad = false) {
   tell.timer = setTimeout(() => { box.hidden = true; }, bad ? 12000 : 5000);
 }
 
-// Runs what a button does, and says what went wrong.
+// Wraps an event handler so that its errors are displayed.
 export const trying = (work) => async (event) => {
   event?.preventDefault?.();
   const button = event?.submitter ?? event?.currentTarget;
@@ -78,8 +78,8 @@ export async function begin() {
   return portal;
 }
 
-// A slow camera must not keep a browser's few connections: three pictures are fetched at once, of
-// those that can be seen.
+// A slow camera must not occupy the browser's few connections: at most three images load at once, and only
+// visible ones.
 const waiting = new Set();
 let loading = 0;
 const seen = new IntersectionObserver((entries) => {

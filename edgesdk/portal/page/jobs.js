@@ -1,4 +1,4 @@
-// The list of jobs, and one job: how it does, what it finds, and its results to take home.
+// The job list, and the page of one job: status, latest results and downloads.
 
 import { ask, begin, byId, cameras, clock, dollars, duration, make, number, picture, post, trying } from "/page/common.js";
 
@@ -22,7 +22,7 @@ async function showAll() {
     const state = make("span");
     pill(state, job.state);
     const link = make("a", { href: `/jobs/${job.id}`, text: `#${job.id}` });
-    const cells = [link, `${title(job.program)}${job.trial ? ", a trial" : ""}`, number(job.cameras), state, clock(job.created), job.owner ?? "guest"];
+    const cells = [link, `${title(job.program)}${job.trial ? " (trial)" : ""}`, number(job.cameras), state, clock(job.created), job.owner ?? "guest"];
     return make("tr", {}, ...cells.map((cell) => make("td", {}, cell)));
   }));
   if (jobs.some(active)) setTimeout(trying(showAll), 3000);
@@ -30,7 +30,7 @@ async function showAll() {
 
 const figure = (value, words) => make("div", {}, make("b", { text: value }), make("span", { text: words }));
 
-// The cards stay while their pictures are replaced, so that nothing flickers or loses the focus.
+// The cards stay while their images are replaced, so that nothing flickers or loses the focus.
 const cards = new Map();
 function showCard(camera) {
   if (!cards.has(camera.id)) {
@@ -78,8 +78,8 @@ async function showOne() {
   document.title = `${title(job.program)} · job ${job.id} · edgesdk portal`;
   one.querySelector("h1").textContent = `${title(job.program)} on ${cameras(job.cameras)}`;
   pill(one.querySelector(".state"), job.state);
-  const asked = `Job ${job.id}${job.trial ? ", a trial" : ""}: ${job.fps < 1 ? `a picture every ${duration(1 / job.fps)}` : `${number(job.fps)} a second`} of each camera, for ${duration(job.seconds)}`;
-  one.querySelector(".facts").textContent = [asked, job.started && `begun ${clock(job.started)}`, job.kept_until && `results are kept until ${clock(job.kept_until)}`].filter(Boolean).join(" · ");
+  const asked = `Job ${job.id}${job.trial ? " (trial)" : ""}: ${job.fps < 1 ? `one frame every ${duration(1 / job.fps)}` : `${number(job.fps)} frames per second`} from each camera, for ${duration(job.seconds)}`;
+  one.querySelector(".facts").textContent = [asked, job.started && `started ${clock(job.started)}`, job.kept_until && `results are kept until ${clock(job.kept_until)}`].filter(Boolean).join(" · ");
   one.querySelector(".waits").hidden = job.state !== "starting" || job.rented_usd === null;
   one.querySelector(".reason").textContent = job.reason;
   one.querySelector(".reason").hidden = !job.reason;
@@ -89,10 +89,10 @@ async function showOne() {
   else bar.removeAttribute("value");
   const { ok, late, dropped, failed } = job.frames;
   one.querySelector(".figures").replaceChildren(
-    figure(number(ok), "pictures analysed"),
-    figure(job.eta === null ? "–" : `${(100 * job.eta).toFixed(1)} %`, "of the desired rate"),
+    figure(number(ok), "frames analysed"),
+    figure(job.eta === null ? "–" : `${(100 * job.eta).toFixed(1)} %`, "of the requested frame rate"),
     figure(number(late + dropped + failed), `late (${number(late)}), dropped (${number(dropped)}), failed (${number(failed)})`),
-    job.rented_usd === null ? figure("$0", `spent: it runs on ${job.on_nodes ? "the cluster's nodes" : "this machine"}`) : figure(dollars(job.rented_usd), active(job) ? "at most, for rented machines" : "spent on rented machines"),
+    job.rented_usd === null ? figure("$0", `spent: it runs on ${job.on_nodes ? "the cluster's nodes" : "this machine"}`) : figure(dollars(job.rented_usd), active(job) ? "at most, for cloud instances" : "spent on cloud instances"),
   );
   for (const [name, file] of [["csv", "results.csv"], ["jsonl", "results.jsonl"], ["zip", "pictures.zip"]]) {
     byId(name).hidden = !job.bytes;

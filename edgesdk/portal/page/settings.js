@@ -1,9 +1,9 @@
-// Importing cameras, accounts, and one's own.
+// The settings page: camera import, scripts, accounts, owners and the user's API token.
 
 import { ask, begin, byId, cameras, make, number, post, tell, trying } from "/page/common.js";
 
 const form = byId("source");
-const columns = new Map(); // ours to the list's, as chosen by hand
+const columns = new Map(); // manual mapping from field to the list's column
 
 function send(store) {
   const fields = new FormData(form);
@@ -11,7 +11,7 @@ function send(store) {
   if (store) query.set("store", "1");
   for (const [name, own] of columns) query.set(`column.${name}`, own);
   const kind = fields.get("kind");
-  if (kind === "file" ? !fields.get("file").size : kind === "url" && !fields.get("url")) throw new Error(`choose ${kind === "file" ? "a file" : "an address"} first`);
+  if (kind === "file" ? !fields.get("file").size : kind === "url" && !fields.get("url")) throw new Error(`choose ${kind === "file" ? "a file" : "a URL"} first`);
   if (kind === "url") query.set("url", fields.get("url"));
   if (kind === "onvif") query.set("onvif", "1");
   const body = { file: fields.get("file"), onvif: { user: fields.get("user"), password: fields.get("password") } }[kind];
@@ -27,7 +27,7 @@ async function look() {
   const box = byId("preview");
   box.hidden = false;
   const { new: fresh, known, gone } = found.would;
-  box.querySelector(".verdict").textContent = `${cameras(found.cameras)} can be imported: ${number(fresh)} new, ${number(known)} known, ${number(gone)} would be gone. ${number(found.mistakes_in_all)} mistake${found.mistakes_in_all === 1 ? "" : "s"}${found.mistakes_in_all ? "; these rows are left out:" : "."}`;
+  box.querySelector(".verdict").textContent = `${cameras(found.cameras)} can be imported: ${number(fresh)} new, ${number(known)} existing, ${number(gone)} to be removed. ${number(found.mistakes_in_all)} error${found.mistakes_in_all === 1 ? "" : "s"}${found.mistakes_in_all ? "; these rows are skipped:" : "."}`;
   box.querySelector(".mistakes").replaceChildren(...found.mistakes.map((text) => make("li", { text })));
   const names = ["row", "name", "place", "country", "lat", "lon", "tags"];
   box.querySelector("thead").replaceChildren(make("tr", {}, ...names.map((text) => make("th", { text }))));
@@ -49,7 +49,7 @@ form.elements.file.addEventListener("change", () => {
 form.addEventListener("submit", trying(look));
 byId("store").addEventListener("click", trying(async () => {
   const { stored } = await send(true);
-  tell(`Imported: ${number(stored.new)} new, ${number(stored.changed)} changed, ${number(stored.gone)} gone`);
+  tell(`Imported: ${number(stored.new)} new, ${number(stored.changed)} changed, ${number(stored.gone)} removed`);
   byId("preview").hidden = true;
 }));
 
@@ -57,7 +57,7 @@ byId("upload").addEventListener("submit", trying(async () => {
   const file = new FormData(byId("upload")).get("file");
   const name = file.name.replace(/\.py$/, "");
   await ask(`programs?${new URLSearchParams({ name })}`, { method: "POST", body: file });
-  tell(`${name} can be chosen now, where cameras are analysed`);
+  tell(`${name} is now available for new jobs`);
 }));
 
 // ---- accounts
@@ -71,13 +71,13 @@ async function showAccounts() {
   const { users } = await ask("users");
   const rows = users.map((user) => {
     const role = make("select", { "aria-label": `Role of ${user.name}` }, ...["viewer", "runner", "author", "admin"].map((text) => make("option", { text, selected: text === user.role })));
-    const most = make("input", { type: "number", min: "0", value: String(user.most_cameras), "aria-label": `Cameras that ${user.name} may use at once` });
-    const usd = make("input", { type: "number", min: "0", step: "any", placeholder: "any", value: String(user.most_usd ?? ""), "aria-label": `Dollars that jobs of ${user.name} may cost in 30 days` });
+    const most = make("input", { type: "number", min: "0", value: String(user.most_cameras), "aria-label": `Camera limit of ${user.name}` });
+    const usd = make("input", { type: "number", min: "0", step: "any", placeholder: "any", value: String(user.most_usd ?? ""), "aria-label": `Spending limit of ${user.name} in USD per 30 days` });
     const tag = make("input", { placeholder: "all", value: user.tag, "aria-label": `Tag of the cameras that ${user.name} sees` });
     // Only the changed field is sent, so that a stale page overwrites nothing else.
     const saving = (field, change) => field.addEventListener("change", trying(async () => {
       await post(`users/${user.id}`, change());
-      tell(`${user.name} is changed`);
+      tell(`Updated ${user.name}`);
       if (field === role) await showAccounts();
     }));
     saving(role, () => ({ role: role.value }));
@@ -90,7 +90,7 @@ async function showAccounts() {
     }) } }) : null;
     const link = make("button", { type: "button", text: "New link", on: { click: trying(async () => linkFor(user.name, (await post(`users/${user.id}/invitation`)).invitation)) } });
     const remove = make("button", { type: "button", text: "Remove", on: { click: trying(async () => {
-      if (!confirm(`Remove ${user.name}? The jobs stay.`)) return;
+      if (!confirm(`Remove ${user.name}? The account's jobs are not deleted.`)) return;
       await ask(`users/${user.id}`, { method: "DELETE" });
       await showAccounts();
     }) } });
@@ -108,7 +108,7 @@ async function showOwners(users) {
     const field = make("select", { "aria-label": `Owner of the ${kind} ${name}` }, make("option", { value: "", text: "admins only" }), ...choices.map((user) => make("option", { value: String(user.id), text: user.name, selected: user.id === owner })));
     field.addEventListener("change", trying(async () => {
       await post("owners", { kind, name, owner: field.value ? Number(field.value) : null }).finally(() => showOwners(users));
-      tell(`The owner of ${name} is changed`);
+      tell(`Changed the owner of ${name}`);
     }));
     return make("tr", {}, make("td", { text: kind }), make("td", { text: name }), make("td", {}, field));
   });
@@ -123,12 +123,12 @@ byId("add").addEventListener("submit", trying(async () => {
   await showAccounts();
 }));
 
-// ---- one's own
+// ---- the user's own account
 
 byId("token").addEventListener("click", trying(async () => {
   const { token } = await post("token");
   byId("secret").hidden = false;
-  byId("secret").textContent = `Shown once; earlier ones are void: ${token}`;
+  byId("secret").textContent = `This token is shown only once and replaces the previous one: ${token}`;
 }));
 byId("revoke").addEventListener("click", trying(async () => {
   await ask("token", { method: "DELETE" });

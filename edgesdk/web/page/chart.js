@@ -1,4 +1,4 @@
-// Bars for the answer of a query: the first column names them, the first that has numbers is drawn.
+// Bar chart of a query result: the first column has the labels, the first numeric one the values.
 
 const space = "http://www.w3.org/2000/svg";
 
@@ -19,7 +19,7 @@ export function chart(target, columns, rows) {
   const at = drawable(columns, rows);
   target.toggleAttribute("hidden", at < 0 || rows.length < 2 || rows.length > 1000);
   if (target.hasAttribute("hidden")) return;
-  // By its first column, as an axis has it, whatever the order of the answer.
+  // The axis is ordered by the first column, regardless of the query's order.
   const sorted = [...rows].sort(([a], [b]) => (typeof a === "number" ? a - b : String(a).localeCompare(String(b))));
   const [width, height, left, below] = [900, 240, 46, 22];
   const most = Math.max(...sorted.map((row) => row[at] ?? 0), 0) || 1;

@@ -1,4 +1,4 @@
-// All cameras of the node, and what applications make of them.
+// The node's live page: cameras, application results, devices and sinks.
 
 import { show as showPool } from "/pool.js";
 import { open } from "/viewer.js";
@@ -45,7 +45,7 @@ function newCard(name) {
   const card = copy("camera");
   card.querySelector(".name").textContent = name;
   const image = card.querySelector("img");
-  image.alt = `live picture of ${name}`;
+  image.alt = `live view of ${name}`;
   // A browser opens six connections to a host, and each stream keeps one: the rest are stills.
   const live = cards.size < streams;
   const source = `/preview/${encodeURIComponent(name)}.${live ? "mjpg" : "jpg"}`;
@@ -68,7 +68,7 @@ function showApplication(name, counted) {
   const section = copy("app");
   const latency = counted.latency_ms;
   const took = latency.p50 === null ? "" : ` · ${number.format(latency.p50)} ms, p99 ${number.format(latency.p99)} ms`;
-  const rung = counted.rung ? ` · less exact: rung ${counted.rung}, accuracy ${number.format(100 * counted.accuracy)} %` : "";
+  const rung = counted.rung ? ` · degraded: rung ${counted.rung}, accuracy ${number.format(100 * counted.accuracy)} %` : "";
   section.querySelector("h3").textContent = name + took + rung;
   const outputs = section.querySelector(".outputs");
   for (const [output, value] of Object.entries(counted.outputs)) {
@@ -140,7 +140,7 @@ function show(now, pool) {
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
   const status = document.getElementById("status");
-  status.textContent = now.ready ? "ready" : "getting ready";
+  status.textContent = now.ready ? "ready" : "starting";
   status.className = now.ready ? "pill good" : "pill warn";
   for (const [name, camera] of Object.entries(now.cameras)) showCamera(name, camera);
   for (const [name, card] of cards) {
@@ -169,7 +169,7 @@ async function poll() {
     show(now, detection.pool);
   } catch {
     const status = document.getElementById("status");
-    status.textContent = "no answer from the node";
+    status.textContent = "node not responding";
     status.className = "pill bad";
   }
   setTimeout(poll, period);

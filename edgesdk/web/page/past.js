@@ -1,4 +1,4 @@
-// What cameras saw before now: timelines, pictures with what operators gave, verdicts, queries.
+// The recordings page: timelines, frames with operator outputs, annotations and SQL queries.
 
 import { chart, svg } from "/chart.js";
 
@@ -13,9 +13,9 @@ let hours = 6;
 let end = Date.now();
 let camera = "";
 let at = 0;
-let seen = null; // what operators gave for the picture that is shown
+let seen = null; // the operator outputs for the displayed frame
 let operator = Infinity; // the last one
-let chosen = null; // { box, label, operator }: what a verdict is about
+let chosen = null; // { box, label, operator }: the detection being annotated
 let corner = null;
 
 const local = (ms, options) => new Date(ms).toLocaleString([], options);
@@ -43,7 +43,7 @@ function timeline(name, found, start, step) {
   const title = document.createElement("h3");
   title.textContent = name;
   const strip = svg("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "button", tabindex: 0 });
-  strip.setAttribute("aria-label", `${name}: ${found.video.length} stretches of video. Enter shows what was found last.`);
+  strip.setAttribute("aria-label", `${name}: ${found.video.length} recorded periods. Press Enter for the latest detection.`);
   const x = (ms) => (1000 * (ms - start)) / (end - start);
   for (const [from, to] of found.video) {
     strip.append(svg("rect", { class: "video", x: x(from), width: Math.max(1, x(to) - x(from)), y: 88, height: 12 }));
@@ -58,7 +58,7 @@ function timeline(name, found, start, step) {
   strip.addEventListener("click", (event) => {
     const box = strip.getBoundingClientRect();
     const when = start + ((event.clientX - box.left) / box.width) * (end - start);
-    // Where something was found, the moment with the most of it.
+    // Prefer the time with the most detections.
     const most = found.found.find(([index]) => index === Math.floor((when - start) / step));
     look(name, most ? most[2] : when);
   });
@@ -80,7 +80,7 @@ async function show() {
   byId("shown").textContent = `${local(start, times)} to ${local(end, times)}`;
   try {
     const now = await read(`/past/timeline?from=${start}&to=${Math.round(end)}`);
-    note(now.note || (Object.keys(now.cameras).length ? "" : "Nothing is kept yet."));
+    note(now.note || (Object.keys(now.cameras).length ? "" : "No recordings yet."));
     byId("timelines").replaceChildren(
       ...Object.entries(now.cameras).map(([name, found]) => timeline(name, found, start, now.step_ms)),
     );
@@ -109,7 +109,7 @@ function draw() {
     const words = `${item.label} ${item.score.toFixed(2)}${item.track_id === undefined ? "" : ` #${item.track_id}`}`;
     const made = rectangle(item.box, said ? said.verdict : "", words);
     made.classList.toggle("chosen", chosen !== null && String(chosen.box) === String(item.box));
-    made.style.strokeOpacity = 0.2 + 0.8 * item.score; // a detector gives much that is weak
+    made.style.strokeOpacity = 0.2 + 0.8 * item.score; // detectors output many low-confidence boxes
     const pick = () => choose({ box: item.box, label: item.label, operator: given.name, words });
     made.setAttribute("tabindex", 0);
     made.addEventListener("click", pick);
@@ -130,8 +130,8 @@ function draw() {
     button.hidden = chosen === null || (button.dataset.verdict === "missing") !== missing;
   }
   byId("hint").textContent = chosen === null
-    ? "Choose a box to say whether it is right, or draw one around what is missing."
-    : chosen.words || "What is missing here?";
+    ? "Select a box to mark it as correct or wrong, or draw one around a missed object."
+    : chosen.words || "Enter the class of the missed object.";
   byId("operators").replaceChildren(...seen.operators.map((one, index) => {
     const button = document.createElement("button");
     button.type = "button";
@@ -150,7 +150,7 @@ async function look(name, when) {
   try {
     seen = await read(`/past/${encodeURIComponent(name)}/${at}.json`);
     const taken = Math.floor(Number(BigInt(seen.utc_ns) / 1000n)) / 1000;
-    // The picture that the operators looked at, to the millisecond above its own.
+    // Request exactly the frame that the operators processed.
     picture.src = `/past/${encodeURIComponent(name)}/${Math.round(taken)}.jpg`;
     picture.alt = `${name} at ${local(taken)}`;
     frame.style.setProperty("--aspect", seen.width / seen.height);
@@ -212,7 +212,7 @@ byId("later").addEventListener("click", () => { end = Math.min(Date.now(), end +
 async function ask() {
   const table = document.querySelector("#ask .scroll");
   const began = Date.now();
-  const clock = setInterval(() => { byId("asked").textContent = `asking, ${Math.round((Date.now() - began) / 1000)} s`; }, 500);
+  const clock = setInterval(() => { byId("asked").textContent = `running, ${Math.round((Date.now() - began) / 1000)} s`; }, 500);
   byId("run").disabled = true;
   try {
     const { columns, rows } = await post("/past/query", JSON.stringify(byId("sql").value));

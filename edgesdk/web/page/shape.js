@@ -1,15 +1,15 @@
-// Lines and zones as their points, (x, y) in [0, 1] of the picture. Pure: knows no page.
+// Lines and zones as lists of (x, y) points, in fractions of the image. Pure: no DOM access.
 
 export const least = { line: 2, zone: 3 };
 
 const inUnit = (value) => Math.min(1, Math.max(0, value));
 
-/** The point of the picture at (x, y) of the window; box is the picture's, as the browser gives it. */
+/** Converts window coordinates to image coordinates; box is the image's bounding rectangle. */
 export function pointAt(x, y, box) {
   return [inUnit((x - box.left) / box.width), inUnit((y - box.top) / box.height)];
 }
 
-/** The same, where a hand drew it: what is near the border is meant to be on it. */
+/** The same for pointer input: points near the border snap to it. */
 export function drawnAt(x, y, box, reach = 0.015) {
   const atBorder = (value) => (Math.abs(value - Math.round(value)) < reach ? Math.round(value) : value);
   return pointAt(x, y, box).map(atBorder);
@@ -20,7 +20,7 @@ export function withPoint(kind, points, point) {
   return kind === "line" && points.length === 2 ? [point] : [...points, point];
 }
 
-/** The index of the point within reach of another, or -1; reach is a share of the picture's width. */
+/** The index of the point within reach of another, or -1; reach is a fraction of the image width. */
 export function nearest(points, [x, y], aspect, reach = 0.02) {
   const distances = points.map(([px, py]) => Math.hypot(px - x, (py - y) / aspect));
   const shortest = Math.min(...distances);
@@ -41,7 +41,7 @@ const decimal = (value) => {
   return text.includes(".") ? text : `${text}.0`;
 };
 
-/** What to write in an application; empty while points are missing. */
+/** The Python code for the shape; empty while points are missing. */
 export function code(kind, points) {
   if (!(kind in least) || points.length < least[kind]) return "";
   const list = points.map(([x, y]) => `(${decimal(x)}, ${decimal(y)})`).join(", ");

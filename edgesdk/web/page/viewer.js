@@ -12,7 +12,7 @@ const tools = [...viewer.querySelectorAll("[data-kind]")];
 const [turn, undo, copy] = ["turn", "undo", "copy"].map((name) => viewer.querySelector(`.${name}`));
 
 const hints = {
-  line: "Draw along the line to count at. The arrow shows which way is in.",
+  line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
   zone: "Click the corners of the zone. Drag one to move it.",
 };
 const steps = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
@@ -30,7 +30,7 @@ function svg(tag, className, attributes) {
   return made;
 }
 
-/** A white line on a wider dark one, to be seen on any picture. */
+/** A white line on a wider dark one, visible on any background. */
 function stroke(tag, className, attributes) {
   return ["under", "over"].map((layer) => svg(tag, `${className} ${layer}`, attributes));
 }
@@ -161,14 +161,14 @@ viewer.addEventListener("close", () => {
   history.replaceState(null, "", location.pathname);
 });
 
-/** Opens the picture of a camera, of which `/cameras` says what it is. */
+/** Opens the live view of a camera, given its entry in `/cameras`. */
 export function open(name, camera) {
   if (viewer.open) return;
   aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
   frame.style.setProperty("--aspect", aspect);
   board.setAttribute("viewBox", `0 0 ${1000 * aspect} 1000`);
   viewer.querySelector("h2").textContent = name;
-  image.alt = `live picture of ${name}`;
+  image.alt = `live view of ${name}`;
   image.src = streamOf(name);
   kind = "";
   points = [];
