@@ -329,8 +329,8 @@ def _pushed(told: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
     if all(row.error for row in told):
         why = "no node was notified (--offline)" if offline else "no node answered"
         yield (
-            f"  {why}: until one is told, all still trust the old certificate; run the command "
-            "again with --node HOST:PORT"
+            f"  {why}: all nodes trust the old certificate until one is notified; run the "
+            "command again with --node HOST:PORT"
         )
 
 

@@ -196,11 +196,9 @@ async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], 
             elif name in ("min_confidence", "minconfidence"):
                 least = _score(value)
             elif name == "type" and value != "object":
-                raise EdgeError(
-                    f"type {value[:32]!r} is not supported: edgesdk only detects objects"
-                )
+                raise EdgeError(f"edgesdk only detects objects, not type {value[:32]!r}")
             elif name == "url":
-                raise EdgeError("image URLs are not supported: set ml_gateway_mode to image")
+                raise EdgeError("edgesdk does not fetch image URLs: set ml_gateway_mode to image")
     if not data:
         raise EdgeError("the form has no file called image")
     return await asyncio.to_thread(_decoded, data), least

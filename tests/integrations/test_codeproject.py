@@ -124,7 +124,7 @@ def test_half_a_picture_is_not_waited_for(tmp_path: Path) -> None:
         await app({**post, "headers": headers}, receive, send)  # type: ignore[arg-type]
         return b"".join(said)
 
-    assert b"did not come in time" in asyncio.run(ask([kind]))
+    assert b"timed out while receiving" in asyncio.run(ask([kind]))
     assert b'"success":false' in asyncio.run(ask([kind], {"type": "http.disconnect"}))
     damaged = [(kind[0], b"multipart/form-data")]
     assert b'"success":false' in asyncio.run(ask(damaged, {"type": "http.request"}))

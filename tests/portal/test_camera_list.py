@@ -36,7 +36,7 @@ def test_the_column_of_the_addresses_may_be_named() -> None:
     table = b"Kamera;Bild\nTor;http://cameras.example/1\n"
     unclear = read_camera_list(table)
     assert (unclear.columns, unclear.cameras) == ({"uri": ""}, [])
-    assert "there are: Kamera, Bild" in unclear.mistakes[0]
+    assert "columns: Kamera, Bild" in unclear.mistakes[0]
     (camera,) = read_camera_list(table, columns={"uri": "Bild"}).cameras
     assert camera.uri == "http://cameras.example/1"
 

@@ -343,5 +343,5 @@ def test_a_browser_shows_the_cameras_and_their_names_as_text(demo_portal: Runnin
     done = subprocess.run(
         [*command, demo_portal.url], capture_output=True, text=True, timeout=PATIENCE, check=True
     )
-    assert "13 cameras in view, 1 without a place" in done.stdout
+    assert "13 cameras in view, 1 without a location" in done.stdout
     assert "&lt;img src=x" in done.stdout
