@@ -59,7 +59,7 @@ def test_a_port_that_is_taken_costs_no_token_and_another_is_chosen_as_told(
         assert f"in [cluster] of {file}" in refusal()
         with file.open("a") as end:
             end.write("[cluster]\n")
-        assert f"{len(file.read_text().splitlines())}: [cluster] is there twice" in refusal()
+        assert f"{len(file.read_text().splitlines())}: [cluster] is defined twice" in refusal()
 
 
 def test_model_and_tiles_are_checked_and_reach_the_configuration(

@@ -90,7 +90,7 @@ def test_a_member_listens_on_one_port_whose_strangers_get_nothing_and_others_on_
 
 def test_a_node_does_not_run_with_the_bundle_of_an_operator(cluster):
     config = parse_config(f'[cluster]\nbundle = "{cluster.authority.operator_bundle}"\n')
-    with pytest.raises(BundleError, match=r"belongs on no node.*edgesdk cluster add NAME"):
+    with pytest.raises(BundleError, match=r"not be used by a node.*edgesdk cluster add NAME"):
         member_of(None, config)
 
 

@@ -31,7 +31,7 @@ def test_people_see_the_balancer_beside_the_omniscient_dispatcher(in_process: Co
     [
         (("--nodes", 0), "nodes is 0; it must be between 1 and 20000"),
         (("--load", "nan"), "load is nan"),
-        (("--case", "moon"), "there is no case 'moon'; there are: reference"),
+        (("--case", "moon"), "unknown case 'moon'; available: reference"),
         (("--duration", 3), "more than the warm-up"),
         (("--gossip", 1e-6), "--gossip is 1e-06; it must be 0 (the policy's own) or at least 0.1"),
         (("--nodes", 20000, "--duration", 3600), "at most 2,000,000"),
