@@ -1,1 +1,1 @@
-"""Adapters to inference runtimes, one package each; installed as ``edgesdk.backends``."""
+"""Adapts inference runtimes, one module per runtime; installed as ``edgesdk.backends``."""

@@ -1,8 +1,8 @@
-"""Coral's Edge TPU: ``*_edgetpu.tflite`` files, by LiteRT and libedgetpu's delegate.
+"""Runs ``*_edgetpu.tflite`` files on Coral's Edge TPU, with LiteRT and libedgetpu's delegate.
 
-libedgetpu ends its whole process on a USB error, holds the GIL while it starts, and gives a chip to
-one process only: so each chip has a worker, with all of its models. Google's ``pycoral`` is used
-where it is installed, and not needed; the package of that name on PyPI is another program.
+libedgetpu aborts its process on a USB error, holds the GIL during start-up, and allows one process
+per device. Each device therefore has a worker process that hosts all of its models. Google's
+``pycoral`` is used if installed but is not required; the PyPI package of that name is unrelated.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ def backend() -> Coral:
 
 
 class Coral(WorkerBackend):
-    """Runs models on Edge TPUs, each in a process of its own. Thread-safe.
+    """Runs models on Edge TPUs, with one worker process per device. Thread-safe.
 
-    A device is ``usb:0``, ``pci:0``, ... ``coral:usb:0?performance=max`` among the declared devices
-    sets its clock: low, medium, high or max, which is libedgetpu's default.
+    Devices are ``usb:0``, ``pci:0``, ... Declaring ``coral:usb:0?performance=max`` sets the clock
+    rate: low, medium, high or max (libedgetpu's default).
     """
 
     name = "coral"
@@ -47,7 +47,7 @@ class Coral(WorkerBackend):
     chip = "Edge TPU"
     install = "install libedgetpu1-std from Coral's Debian repository, or a build for your system"
     variant_from = (
-        "run edgetpu_compiler on the model's int8 .tflite, and name the result as a variant for "
+        "run edgetpu_compiler on the model's int8 .tflite, and add the result as a variant for "
         "the backend coral"
     )
 
@@ -62,7 +62,7 @@ class Coral(WorkerBackend):
 
 
 def _options(device: str) -> str:
-    """Returns what is declared for *device* behind its question mark."""
+    """Returns the query options declared for *device*."""
     said = dict(one.partition("?")[::2] for one in declared_devices(Coral.name))
     options = said.get(device, "")
     for key, value in parse_qsl(options):
@@ -72,7 +72,7 @@ def _options(device: str) -> str:
     return options
 
 
-# What follows runs in a worker.
+# The following functions run in a worker.
 
 
 class _Listed(ctypes.Structure):
@@ -87,7 +87,7 @@ def _library() -> Any:
 
 
 def _library_version() -> str:
-    """Returns what libedgetpu says of itself."""
+    """Returns libedgetpu's version string."""
     version = getattr(_library(), "edgetpu_version", None)
     if version is None:  # some builds export the delegate only
         return "unknown"
@@ -96,20 +96,22 @@ def _library_version() -> str:
 
 
 def _runtime() -> tuple[litert.Runtime, Any]:
-    """Returns the interpreter's package, and Google's pycoral where that is installed, else None.
+    """Returns the interpreter's package, and Google's pycoral if it is installed, else None.
 
-    pycoral's libedgetpu and tflite-runtime fit together, which those of other sources may not.
+    pycoral's libedgetpu and tflite-runtime are compatible; builds from other sources may not be.
     """
     try:
         pycoral = importlib.import_module("pycoral.utils.edgetpu")
-    except Exception:  # it is not here, is the other program of that name, or is broken
+    except Exception:  # it is missing, broken, or the unrelated package of that name
         pycoral = None
     used = litert.runtime("tflite-runtime" if pycoral else "")
     return used, pycoral if used.package == "tflite-runtime" else None
 
 
 def versions() -> dict[str, str]:
-    """Returns those of the interpreter, of libedgetpu, and of Google's pycoral where it is used."""
+    """Returns the versions of the interpreter, of libedgetpu, and of Google's pycoral where it is
+    used.
+    """
     used, pycoral = _runtime()
     library = re.sub(r"BuildLabel\(.*?\), ", "", _library_version())
     found = {used.package: used.version, "libedgetpu": library}
@@ -119,7 +121,7 @@ def versions() -> dict[str, str]:
 
 
 def listed() -> list[tuple[str, str, str]]:
-    """Returns name, kind and description of each Edge TPU that libedgetpu sees."""
+    """Returns name, kind and description of each Edge TPU that libedgetpu finds."""
     library = _library()
     library.edgetpu_list_devices.restype = ctypes.POINTER(_Listed)
     count = ctypes.c_size_t()
@@ -148,8 +150,8 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
             delegate = used.module.load_delegate(LIBRARY, given)
     except (ValueError, OSError):  # libedgetpu gives no reason
         raise DeviceUnavailable(
-            f"the Edge TPU {name} does not open: another process has it, this user may not use it, "
-            "or it wants more power than its port gives",
+            f"cannot open the Edge TPU {name}: another process is using it, this user lacks "
+            "permission, or its port supplies too little power",
             backend="coral",
             device=name,
         ) from None

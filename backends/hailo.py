@@ -1,7 +1,7 @@
-"""Hailo's chips (8, 8L, 10H) by HailoRT: ``.hef`` files, each compiled for one kind of chip.
+"""Runs ``.hef`` files on Hailo-8, 8L and 10H accelerators with HailoRT.
 
-HailoRT comes in two branches, 4 for Hailo-8 and 8L and 5 for Hailo-10H; in both, the driver and the
-library have to be of one release.
+Each file is compiled for one accelerator type. HailoRT 4 supports Hailo-8 and 8L, and HailoRT 5
+supports Hailo-10H. In both, the driver and the library must have the same version.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from edgesdk.inference.model_file import card_shapes, check_outputs
 from edgesdk.inference.worker import WorkerBackend, evidence
 
 _MAGIC = b"\x01HEF"
-# By version of the format, the bytes before the header's own message.
+# The offset of the header message, by format version.
 _HEADER_BYTES = {0: 32, 1: 28, 2: 44, 3: 56}
-# By the number that the header has for it: the chip that a file is compiled for, and others that
-# run it too, as HailoRT judges.
+# By the header's architecture number: the accelerator that a file is compiled for, followed by the
+# others that HailoRT accepts for it.
 _CHIPS = {
     0: ("HAILO8",),
     1: ("HAILO8",),
@@ -52,7 +52,7 @@ _CHIPS = {
     6: ("HAILO15L",),
     103: ("HAILO10H", "HAILO15H"),
 }
-# Boxes that are kept of a file that thins them itself, the surest ones.
+# The number of highest-scoring boxes kept from a model with built-in NMS.
 _BOXES = 100
 _FIELDS = ("y_min", "x_min", "y_max", "x_max", "score", "class_id")
 _ANSWER_MS = 1000
@@ -65,27 +65,33 @@ def backend() -> Hailo:
 
 
 class Hailo(WorkerBackend):
-    """Runs models on Hailo's chips. Thread-safe. A device is the chip's place on its bus."""
+    """Runs models on Hailo accelerators. Thread-safe. A device is named by its bus address."""
 
     name = "hailo"
     suffixes = (".hef",)
-    chip = "Hailo chip"
+    chip = "Hailo accelerator"
     package = "hailo_platform"
     install = (
-        "install HailoRT from hailo.ai, on a Raspberry Pi: apt install hailo-all; and make the "
-        "virtual environment with --system-site-packages"
+        "install HailoRT from hailo.ai (on a Raspberry Pi: apt install hailo-all), and create "
+        "the virtual environment with --system-site-packages"
     )
     variant_from = (
-        "take the .hef for this chip from Hailo's Model Zoo, or compile the model with Hailo's "
-        "Dataflow Compiler, and name it as a variant for the backend hailo"
+        "take the .hef for this accelerator from Hailo's Model Zoo, or compile the model with "
+        "Hailo's Dataflow Compiler, and add it as a variant for the backend hailo"
     )
 
     def probe(self) -> Probe:
         found = super().probe()
         driver = found.versions.get("driver", "")
         if driver and driver.split("-")[0] != found.version.split("-")[0]:
-            detail = f"HailoRT is {found.version}, its driver {driver}: they have to be equal"
-            step = f"install the driver of release {found.version}, or the HailoRT of the driver's"
+            detail = (
+                f"HailoRT is version {found.version}, but its driver is {driver}: the versions "
+                "must match"
+            )
+            step = (
+                f"install driver version {found.version}, or the HailoRT version that matches the "
+                "driver"
+            )
             return replace(found, available=False, reason="version", detail=detail, next_step=step)
         return found
 
@@ -103,7 +109,7 @@ class Hailo(WorkerBackend):
         return super().load(artifact, device, options)
 
     def _fits(self, path: Path, device: str) -> Support:
-        """Judges whether the file is compiled for the chip."""
+        """Checks whether the file is compiled for the accelerator."""
         here = next((d.full_name.split(" ")[0] for d in self.devices() if d.name == device), "")
         chips = chips_of(path) if path.is_file() else ()
         if not chips or not here or here in chips:
@@ -114,15 +120,17 @@ class Hailo(WorkerBackend):
 
 
 def chips_of(path: Path) -> tuple[str, ...]:
-    """Returns the chips that run the HEF at *path*, first the one that it is compiled for; nothing
-    where its header has a number that is not known here. Raises ModelInvalid."""
+    """Returns the accelerators that can run the HEF at *path*, its compilation target first.
+
+    Empty if the header's architecture number is unknown. Raises ModelInvalid.
+    """
     with path.open("rb") as file:
         head = file.read(96)
     version = int.from_bytes(head[4:8], "big")
     if head[:4] != _MAGIC or version not in _HEADER_BYTES or len(head) < 12:
-        raise ModelInvalid(f"{path} is no HEF that HailoRT 4 or 5 reads")
-    # A message of Protocol Buffers: its field 1 is the header, whose field 1 is the chip; 0 is left
-    # out.
+        raise ModelInvalid(f"{path} is not a HEF file that HailoRT 4 or 5 can read")
+    # A Protocol Buffers message: field 1 is the header, whose field 1 is the architecture (omitted
+    # if 0).
     said = head[_HEADER_BYTES[version] :]
     number = said[3] if said[:1] == b"\x0a" and said[2:3] == b"\x08" else 0
     return _CHIPS.get(number, ())
@@ -132,7 +140,7 @@ def _said(chip: str) -> str:
     return chip.replace("HAILO", "Hailo-")
 
 
-# What follows runs in a worker.
+# The following functions run in a worker.
 
 
 def versions() -> dict[str, str]:
@@ -146,7 +154,7 @@ def versions() -> dict[str, str]:
 
 
 def listed() -> list[tuple[str, str, str]]:
-    """Returns name, kind and description of each chip."""
+    """Returns name, kind and description of each accelerator."""
     from hailo_platform import Device
 
     found = []
@@ -159,7 +167,7 @@ def listed() -> list[tuple[str, str, str]]:
 
 @cache
 def _target(device: str) -> Any:
-    """Returns the one handle of this process to *device*, which its models take turns on."""
+    """Returns this process's handle to *device*, which all of its models share."""
     from hailo_platform import HailoSchedulingAlgorithm, VDevice
 
     params = VDevice.create_params()
@@ -175,7 +183,7 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     try:
         target = _target(device)
     except HailoRTException as error:
-        text = f"the Hailo chip {device} does not open; does another program use it? {error}"
+        text = f"cannot open the Hailo device {device}; is another program using it? {error}"
         raise DeviceUnavailable(text, backend="hailo", device=device) from None
     try:
         return HailoSession(target.create_infer_model(str(path)), artifact, device)
@@ -185,15 +193,15 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
 
 def _refusal(path: Path, error: Exception) -> EdgeError:
     if "HEF" in str(error):
-        return ModelInvalid(f"HailoRT does not take {path}: {error}")
+        return ModelInvalid(f"HailoRT rejected {path}: {error}")
     return PrepareFailed(f"HailoRT cannot set up {path.name}: {error}", backend="hailo")
 
 
 class HailoSession(CheckedSession):
-    """Runs a model that was made of a HEF. Pictures go in as bytes, unless the card says otherwise,
-    and numbers come out as float32.
+    """Runs a HEF model. Images are passed as bytes unless the card specifies otherwise; outputs are
+    float32.
 
-    Where the file thins its boxes itself, as the Model Zoo's do, they are the outputs.
+    If the file has built-in NMS, as the Model Zoo's files do, the outputs are its boxes.
     """
 
     def __init__(self, model: Any, artifact: Artifact, device: str) -> None:
@@ -254,8 +262,9 @@ class HailoSession(CheckedSession):
 
 
 def _boxes(found: list[Any]) -> Tensors:
-    """Returns the surest boxes. *found*: rows of ymin, xmin, ymax, xmax, score for each class; or,
-    from files that sort by score, objects of one box."""
+    """Returns the highest-scoring boxes. *found*: rows of ymin, xmin, ymax, xmax, score for each
+    class; or, from files that sort by score, objects of one box.
+    """
     rows: list[NDArray[Any]] = [
         np.column_stack([np.reshape(boxes, (-1, 5)), np.full(len(boxes), number)])
         if isinstance(boxes, np.ndarray)

@@ -1,5 +1,4 @@
-"""Runs models by LiteRT (TensorFlow Lite): ``.tflite`` files on CPUs, with one interpreter a batch
-size."""
+"""Runs ``.tflite`` files on CPUs with LiteRT (TensorFlow Lite), one interpreter per batch size."""
 
 from __future__ import annotations
 
@@ -161,7 +160,9 @@ class Interpreter:
         return "int8" if whole else "unknown"
 
     def _resize(self, model: ModelFile, batch: int, *, fixed: bool) -> None:
-        """fixed: the model was compiled for its shapes; a resize would seem to succeed."""
+        """*fixed*: the model is compiled for its shapes, and a resize would only appear
+        to succeed.
+        """
         details = self._runtime.get_input_details()
         given = card_shapes(model, [(d["name"],) for d in details])
         try:
@@ -194,8 +195,11 @@ class Interpreter:
             ) from error
 
     def _post_processing(self) -> tuple[dict[int, str], int | None]:
-        """The roles of the outputs of the op TFLite_Detection_PostProcess by tensor, and its number
-        of classes: files name and sort them as they like, the op does not."""
+        """Returns the output roles of the op TFLite_Detection_PostProcess by tensor, and its class
+        count.
+
+        Output names and order vary between files, but the op's order does not.
+        """
         operators: list[Any] = getattr(self._runtime, "_get_ops_details", list)()
         for operator in operators:
             if operator["op_name"] == _POST_PROCESSING:
@@ -209,7 +213,7 @@ class Interpreter:
 
 
 class LiteRtSession(CheckedSession):
-    """Runs a model in an interpreter a batch size, for each inference that may run at once."""
+    """Runs a model with one interpreter per batch size and concurrent inference."""
 
     def __init__(
         self,
@@ -219,7 +223,7 @@ class LiteRtSession(CheckedSession):
         threads: int,
         **place: Any,
     ) -> None:
-        """*place*: fields of IOSpec that say where it runs, if that is not the CPU."""
+        """*place* holds the IOSpec fields that describe the device, if it is not the CPU."""
         self._idle = places
         one = places[0][1]
         metadata = _metadata(model)
@@ -258,8 +262,9 @@ def _spec(detail: dict[str, Any]) -> TensorSpec:
 
 
 def _metadata(model: ModelFile) -> dict[str, str]:
-    """Texts in the zip that exporters append to a model: ``labels``, one a line, or the dict of
-    Ultralytics' exporter."""
+    """Reads the zip that exporters append to a model: ``labels``, one per line, or Ultralytics'
+    dict.
+    """
     found: dict[str, str] = {}
     try:
         with zipfile.ZipFile(model.path) as archive:
@@ -277,7 +282,7 @@ def _metadata(model: ModelFile) -> dict[str, str]:
 
 
 def _dict_of(text: str) -> dict[Any, Any]:
-    """A dict as JSON has it, or as Python prints it; raises ValueError, SyntaxError."""
+    """Parses a dict in JSON or Python syntax. Raises ValueError or SyntaxError."""
     try:
         values = json.loads(text)
     except ValueError:
@@ -287,7 +292,7 @@ def _dict_of(text: str) -> dict[Any, Any]:
 
 @dataclass(frozen=True)
 class Runtime:
-    """Holds the module with ``Interpreter``, and the package that brought it."""
+    """Holds the module with ``Interpreter``, and the package that provides it."""
 
     package: str
     version: str
@@ -299,10 +304,10 @@ _found: Runtime | None = None
 
 
 def runtime(preferred: str = "") -> Runtime:
-    """Returns the first package whose interpreter runs a tiny model; raises BackendUnavailable.
-    The first call decides, for this process.
+    """Returns the first package whose interpreter runs a tiny model, cached per process. Raises
+    BackendUnavailable.
 
-    Importing proves nothing: tflite-runtime with numpy 2 imports and dies at its first model.
+    An import is not enough: tflite-runtime imports with numpy 2, but fails on its first model.
     """
     global _found
     with _lock:
@@ -317,7 +322,7 @@ def _search(preferred: str) -> Runtime:
     for package, name in sorted(PACKAGES, key=lambda one: one[0] != preferred):
         try:
             with warnings.catch_warnings():
-                # Which Python it will drop is for those who choose its version, not for users.
+                # Its warning about future Python support is not relevant to users.
                 warnings.simplefilter("ignore", FutureWarning)
                 module = importlib.import_module(name)
         except ImportError as error:
@@ -354,7 +359,8 @@ def _version(package: str) -> str:
 
 def _relu(module: Any, values: NDArray[np.float32]) -> NDArray[Any]:
     interpreter = module.Interpreter(model_content=_RELU)
-    with _no_stderr():  # XNNPACK announces itself there, once a process: here, where nobody hears
+    # XNNPACK prints a banner once per process; trigger it while output is suppressed
+    with _no_stderr():
         interpreter.allocate_tensors()
     interpreter.set_tensor(interpreter.get_input_details()[0]["index"], values)
     interpreter.invoke()
@@ -364,7 +370,7 @@ def _relu(module: Any, values: NDArray[np.float32]) -> NDArray[Any]:
 
 @contextlib.contextmanager
 def _no_stderr() -> Iterator[None]:
-    """Drops what native code writes to standard error meanwhile."""
+    """Temporarily discards native code's output on standard error."""
     kept, nothing = os.dup(2), os.open(os.devnull, os.O_WRONLY)
     os.dup2(nothing, 2)
     try:

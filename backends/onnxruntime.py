@@ -1,7 +1,8 @@
-"""Runs models by ONNX Runtime: ``.onnx`` files on CPUs, and on what its execution providers bring.
+"""Runs ``.onnx`` files with ONNX Runtime, on CPUs and on its other execution providers.
 
-A device is an execution provider, without that word in its name. Packages that bring one as a
-plugin (``onnxruntime-ep-webgpu``, ``onnxruntime-ep-nv-tensorrt-rtx-cu13``, ...) need only be there.
+A device is named after its execution provider, without the ``ExecutionProvider`` suffix. Plugin
+providers (``onnxruntime-ep-webgpu``, ``onnxruntime-ep-nv-tensorrt-rtx-cu13``, ...) only need to be
+installed.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from edgesdk.inference.session import CheckedSession, rows_agree
 log = logging.getLogger(__name__)
 
 SUFFIX = "ExecutionProvider"
-# Azure's sends the inputs to a server; it is no device of this machine.
+# The Azure provider sends inputs to a server, so it is not a local device.
 REMOTE = ("AzureExecutionProvider",)
 _TELL_PLACES = "session.record_ep_graph_assignment_info"
 _CUDA = ("CUDA", "Tensorrt", "NvTensorRTRTX")
@@ -66,7 +67,7 @@ _RELU = base64.b64decode(
     "eRIOCgwIARIICgIIAQoCCARCBAoAEBE="
 )
 _DTYPES = {"float": "float32", "double": "float64", "float16": "float16", "bool": "bool"}
-# The operators of quantised models; a file holds their names as they are.
+# The operators of quantised models. Their names appear verbatim in a model file.
 _QUANTISED = (
     b"DequantizeLinear",
     b"QLinearConv",
@@ -97,14 +98,14 @@ class OnnxRuntime(PackageBackend):
 
     def __init__(self) -> None:
         self._module: Any = None
-        self._own: list[str] = []  # providers that it brings itself
+        self._own: list[str] = []  # built-in providers
         self._plugins: dict[str, Any] = {}  # OrtEpDevice by the device's name
         self._lock = threading.Lock()
 
     def module(self) -> Any:
         with self._lock:
             if self._module is None:
-                # Its events go to a server of its maker, with an id that it leaves in the home.
+                # Its telemetry sends events to the vendor, and stores an id in the home directory.
                 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
                 found = self.imported()
                 found.disable_telemetry_events()
@@ -152,8 +153,8 @@ class OnnxRuntime(PackageBackend):
         graph = Graph(self._session(artifact.model.path, device, each, exact), artifact.model)
         if device.partition(":")[0] not in graph.providers:
             raise DeviceUnavailable(
-                f"ONNX Runtime runs nothing of {artifact.model.path.name} on {device}, "
-                f"all of it on {', '.join(graph.providers)}",
+                f"ONNX Runtime runs no part of {artifact.model.path.name} on {device}; all of it "
+                f"runs on {', '.join(graph.providers)}",
                 backend=self.name,
                 device=device,
             )
@@ -167,7 +168,7 @@ class OnnxRuntime(PackageBackend):
         options.intra_op_num_threads = threads
         options.inter_op_num_threads = 1
         options.log_severity_level = 4
-        # Threads that spin between inferences take the cores that decode the next frame.
+        # Spinning threads would take CPU time from decoding the next frame.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         options.add_session_config_entry(_TELL_PLACES, "1")
         own = _float32_options(device) if exact else {}
@@ -180,7 +181,7 @@ class OnnxRuntime(PackageBackend):
             options.add_provider_for_devices([plugin], _plugin_options(plugin))
             providers = None
         try:
-            # Its fallback prints to standard output and hides what went wrong.
+            # Its fallback prints to standard output and hides the original error.
             return ort.InferenceSession(
                 os.fspath(path), options, providers=providers, enable_fallback=0
             )
@@ -236,7 +237,7 @@ class Graph:
         self.metadata = {"producer": found.producer_name, **found.custom_metadata_map}
 
     def run(self, inputs: Tensors) -> Tensors:
-        """Runs one inference; the runtime gives new arrays. The GIL is free meanwhile."""
+        """Runs one inference with the GIL released. The runtime returns new arrays."""
         try:
             return dict(zip(self._names, self.session.run(self._names, inputs), strict=True))
         except Exception as error:
@@ -269,7 +270,7 @@ class Graph:
 
 
 def _first_gpu() -> str:
-    """Returns where the GPU is that CUDA's providers use."""
+    """Returns the PCI address of the GPU that the CUDA providers use."""
     with suppress(BackendError):
         return cuda().pci(0)
     return ""
@@ -280,13 +281,13 @@ def _plugins(ort: Any, own: list[str]) -> dict[str, Any]:
     name."""
     if not hasattr(ort, "register_execution_provider_library"):
         return {}  # before 1.23
-    # pkgutil looks at every file there is, which takes longer than loading a model.
+    # pkgutil scans every file, which takes longer than loading a model.
     packages = [p for folder in sys.path for p in Path(folder).glob("onnxruntime_*/__init__.py")]
     for name in dict.fromkeys(package.parent.name for package in packages):
         if name.startswith("onnxruntime_ep_") or name == "onnxruntime_qnn":
             try:
                 plugin = importlib.import_module(name)
-                # Some call their provider by the name that they are registered with.
+                # Some plugins name their provider after their registration name.
                 called = getattr(plugin, "get_ep_name", lambda name=name: name)()
                 ort.register_execution_provider_library(called, plugin.get_library_path())
             except Exception as error:  # made for another version, or its driver is missing
@@ -309,8 +310,9 @@ def _float32_options(device: str) -> dict[str, str]:
 
 
 def _plugin_options(plugin: Any) -> dict[str, str]:
-    """Returns what a provider does not know by itself: Qualcomm's has a library for each kind of
-    chip, that of the NPU also imitates it on a processor."""
+    """Returns the options that a plugin provider requires. Qualcomm's has one library per
+    accelerator type, and its NPU library can also emulate the NPU on a CPU.
+    """
     if plugin.ep_name != "QNN" + SUFFIX:
         return {}
     module = importlib.import_module("onnxruntime_qnn")
@@ -320,8 +322,9 @@ def _plugin_options(plugin: Any) -> dict[str, str]:
 
 
 def _places(session: Any) -> list[str]:
-    """Returns the providers that run operators of the model, the one with the most first: what is
-    asked for may run none."""
+    """Returns the providers that run the model's operators, busiest first. The requested provider
+    may run none.
+    """
     try:
         graphs = session.get_provider_graph_assignment_info()
     except (AttributeError, RuntimeError):  # before 1.24: those that were set up
@@ -367,14 +370,14 @@ class OnnxSession(CheckedSession):
     def _release(self) -> None:
         self._graph = None
         gc.collect()
-        # Its arena goes back to malloc, which keeps it: 50 loads would look like a leak.
+        # malloc retains the freed arena, so 50 loads would look like a leak.
         trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         if trim is not None:
             trim(0)
 
 
 def _precision(graph: Graph, path: Path) -> str:
-    """It computes in the types that the file says."""
+    """Returns the file's precision, which is what the runtime computes in."""
     with path.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as data:
         if any(data.find(name) >= 0 for name in _QUANTISED):
             return "int8"
@@ -386,6 +389,6 @@ def _dtype(found: Any) -> str:
     if kind in _DTYPES or re.fullmatch(r"u?int\d+", kind):
         return _DTYPES.get(kind, kind)
     raise ModelUnsupported(
-        f"{found.name!r} is a {found.type}; edgesdk takes tensors of numbers "
-        "(export the model without ZipMap or strings)"
+        f"{found.name!r} is a {found.type}; edgesdk supports numeric tensors only (export the "
+        "model without ZipMap or strings)"
     )

@@ -1,6 +1,6 @@
-"""Runs models by OpenVINO: IR, ONNX, TensorFlow and TFLite files on Intel's CPUs, GPUs and NPUs.
+"""Runs IR, ONNX, TensorFlow and TFLite files on Intel CPUs, GPUs and NPUs with OpenVINO.
 
-A model is compiled once a batch size, and what was compiled can be kept.
+A model is compiled once per batch size, and the compiled model can be cached.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ Specs = tuple[TensorSpec, ...]
 
 # Layers that do a model's work; they run in 8 bits where the model is quantised.
 _HEAVY = ("Convolution", "FullyConnected", "MatMul", "Deconvolution")
-_CHANGES = 2  # of what is done to a model before it is compiled: what was kept is of no use then
+# the version of the graph rewrites before compilation; changing it invalidates the cache
+_CHANGES = 2
 VIRTUAL = ("AUTO", "HETERO", "MULTI", "BATCH")
 _KINDS: dict[str, Any] = {"CPU": "cpu", "GPU": "gpu", "NPU": "npu"}
 _DTYPES = {"f16": "float16", "f32": "float32", "f64": "float64", "boolean": "bool"}
@@ -107,14 +108,15 @@ class OpenVino(CompilerBackend["Compiled"]):
 
     @classmethod
     def brief(cls, error: BaseException) -> str:
-        """Returns the last telling line: the first ones name places in OpenVINO's own source."""
+        """Returns the last informative line. The first lines are locations in OpenVINO's source."""
         lines = [line.strip() for line in str(error).splitlines()]
         telling = [x for x in lines if x and not x.startswith(("Exception from", "Check '"))]
         return (telling or lines or [type(error).__name__])[-1][:300]
 
     def devices(self) -> list[Device]:
-        """Returns what the runtime finds; or, where ``openvino:AUTO`` or the like is declared, that
-        alone, since the runtime then chooses among them."""
+        """Returns the runtime's devices. If a virtual device such as ``openvino:AUTO`` is declared,
+        returns only that, since the runtime then chooses among them.
+        """
         core = self.core()
         found = []
         for name in core.available_devices:
@@ -129,7 +131,7 @@ class OpenVino(CompilerBackend["Compiled"]):
     def _pci(self, device: str) -> str:
         try:
             at = self.core().get_property(device, "DEVICE_PCI_INFO")
-        except (RuntimeError, TypeError):  # a processor, or a driver that does not tell
+        except (RuntimeError, TypeError):  # a CPU, or a driver that does not report it
             return ""
         return f"{at.domain:04x}:{at.bus:02x}:{at.device:02x}.{at.function:x}"
 
@@ -139,7 +141,7 @@ class OpenVino(CompilerBackend["Compiled"]):
         for name in _members(device):
             if name not in have and not any(h.split(".")[0] == name for h in have):
                 raise DeviceUnavailable(
-                    f"OpenVINO has no device {name!r} here; it has {', '.join(have)}",
+                    f"OpenVINO has no device {name!r} on this node; available: {', '.join(have)}",
                     backend=self.name,
                     device=device,
                 )
@@ -184,7 +186,8 @@ class OpenVino(CompilerBackend["Compiled"]):
         return Compiled(self.core().import_model(blob, device, config), metadata, model)
 
     def traits(self, device: str, options: LoadOptions) -> list[Any]:
-        if device.split(":")[0] in VIRTUAL:  # what it compiled for several cannot be written
+        # a model compiled for several devices cannot be exported
+        if device.split(":")[0] in VIRTUAL:
             return []
         name = str(self.core().get_property(device, "FULL_DEVICE_NAME"))
         machine = [name, *sorted(self.core().get_property(device, "OPTIMIZATION_CAPABILITIES"))]
@@ -266,7 +269,7 @@ def _spec(port: Any, preferred: tuple[str, ...]) -> TensorSpec:
     kind = port.element_type.get_type_name()
     dtype = _DTYPES.get(kind)
     if dtype is None:
-        raise ModelUnsupported(f"tensor {name!r} is of type {kind}, which numpy has no name for")
+        raise ModelUnsupported(f"tensor {name!r} has type {kind}, which numpy does not support")
     shape: tuple[int | None, ...] = ()
     if port.partial_shape.rank.is_static:
         shape = tuple(None if d.is_dynamic else d.get_length() for d in port.partial_shape)
@@ -274,8 +277,9 @@ def _spec(port: Any, preferred: tuple[str, ...]) -> TensorSpec:
 
 
 class InferRequest:
-    """Holds one infer request with input memory of its own: a pre-set tensor is 2 to 3 times
-    cheaper a call than handing an array over."""
+    """Holds one infer request with its own input memory. A preset tensor is 2 to 3 times cheaper
+    per call than passing an array.
+    """
 
     def __init__(self, model: ov.CompiledModel) -> None:
         ov = runtime()
@@ -335,7 +339,7 @@ class Compiled:
         self.idle: list[InferRequest] = []
 
     def take(self) -> InferRequest:
-        """Returns a request that nobody uses, to be appended to ``idle`` afterwards. Any thread."""
+        """Returns an unused request; append it to ``idle`` afterwards. Any thread."""
         try:
             return self.idle.pop()
         except IndexError:
@@ -371,9 +375,9 @@ class OpenVinoSession(CheckedSession):
         one = compiled[1].model
         self._compiled = compiled
         self._ins, self._outs = compiled[1].inputs, compiled[1].outputs
-        # One more than run at once: it is there when the first of them ends.
+        # One more than the concurrency, so that the next request is ready when one finishes.
         self.max_inflight = 1 + int(_property(one, "OPTIMAL_NUMBER_OF_INFER_REQUESTS") or 1)
-        self._started: queue.Queue[Any] = queue.Queue()  # what _reap takes; None ends it
+        self._started: queue.Queue[Any] = queue.Queue()  # consumed by _reap; None stops it
         super().__init__(
             IOSpec(
                 self._ins,
@@ -393,7 +397,7 @@ class OpenVinoSession(CheckedSession):
 
     def describe(self) -> IOSpec:
         one = self._compiled.get(1)
-        # AUTO begins on a stand-in device and moves on when the real one is ready.
+        # AUTO starts on a temporary device and switches when the target is ready.
         return (
             self._spec if one is None else replace(self._spec, executed_on=_executed_on(one.model))
         )
@@ -470,12 +474,14 @@ def _executed_on(model: ov.CompiledModel) -> str:
     devices = _property(model, "EXECUTION_DEVICES") or []
     if isinstance(devices, str):
         devices = [devices]
-    # In brackets: a stand-in while the device that was asked for still compiles.
+    # Parentheses mark a temporary device, used while the requested one compiles.
     return ",".join(str(d).strip("()") for d in devices)
 
 
 def _precision(model: ov.CompiledModel) -> str:
-    """The arithmetic of the layers, which the runtime tells for each; quantised ones count most."""
+    """Returns the precision from the runtime's per-layer report; quantised layers take
+    precedence.
+    """
     value = _property(model, "INFERENCE_PRECISION_HINT")
     hint = getattr(value, "get_type_name", lambda: "")() if value is not None else ""
     names = {"f32": "fp32", "f16": "fp16", "bf16": "bf16"}
@@ -486,7 +492,7 @@ def _precision(model: ov.CompiledModel) -> str:
             for layer in layers
             if layer["layerType"].value in _HEAVY
         }
-    except (RuntimeError, KeyError):  # a device that does not tell
+    except (RuntimeError, KeyError):  # the device does not report it
         kinds = set()
     if kinds & {"i8", "u8"}:
         return "int8"
@@ -494,16 +500,16 @@ def _precision(model: ov.CompiledModel) -> str:
 
 
 def runtime() -> Any:
-    """Imports OpenVINO without its telemetry; raises BackendUnavailable.
+    """Imports OpenVINO with its telemetry disabled. Raises BackendUnavailable.
 
-    ``import openvino`` sends an event to a statistics server and writes an id into the user's home.
-    A camera does not do that. Its converter falls back on a stub of its own where the package
-    ``openvino_telemetry`` cannot be imported: so that is how it looks during the import.
+    ``import openvino`` sends an event to a statistics server and writes an id into the user's home
+    directory. Its converter falls back to a stub if ``openvino_telemetry`` cannot be imported, so
+    that package is hidden during the import.
     """
     with _lock:
         if "openvino" in sys.modules:
-            return OpenVino.imported()  # waits where a thread imports it
-        missing: Any = None  # what makes an import statement raise ImportError
+            return OpenVino.imported()  # blocks while another thread imports it
+        missing: Any = None  # None makes an import statement raise ImportError
         sys.modules[_TELEMETRY] = missing
         try:
             return OpenVino.imported()

@@ -1,6 +1,6 @@
-"""Reads what OpenVINO knows of a model's file before it is compiled: shapes, names and metadata.
+"""Reads a model file's shapes, names and metadata with OpenVINO, before compilation.
 
-:func:`give_real_outputs` and :func:`skip_needless_resizing` change the network that is compiled.
+:func:`give_real_outputs` and :func:`skip_needless_resizing` modify the network that is compiled.
 """
 
 from __future__ import annotations
@@ -21,21 +21,23 @@ _READERS = {".xml": "ir", ".onnx": "onnx", ".pb": "tf", ".tflite": "tflite"}
 
 
 def check_format(path: Path) -> None:
-    """Raises ModelInvalid for a file that is not what its name says: OpenVINO itself would go on
-    with all the formats there are, some of which write complaints to the terminal."""
+    """Raises ModelInvalid if a file's content does not match its suffix. OpenVINO would try all of
+    its formats, some of which print errors to the terminal.
+    """
     from openvino.frontend import FrontEndManager  # type: ignore[import-untyped]
 
     reader = FrontEndManager().load_by_framework(_READERS[path.suffix.lower()])
     if not reader.supported(str(path)):
         kind = path.suffix.lstrip(".")
         raise ModelInvalid(
-            f"OpenVINO cannot read {path}: it is damaged, or no model of format {kind}"
+            f"OpenVINO cannot read {path}: it is damaged, or not a model in the format {kind}"
         )
 
 
 def metadata_of(network: ov.Model) -> dict[str, str]:
-    """What ModelAPI and exporters to ONNX wrote into the model, ``num_classes`` of its
-    DetectionOutput layer, and ``MO_version`` where Model Optimizer made it."""
+    """Returns the metadata from ModelAPI and ONNX exporters, ``num_classes`` of the DetectionOutput
+    layer, and ``MO_version`` if Model Optimizer created the file.
+    """
     found: dict[str, str] = {}
     if network.has_rt_info("MO_version"):
         found["MO_version"] = str(network.get_rt_info("MO_version").value)
@@ -55,7 +57,9 @@ def metadata_of(network: ov.Model) -> dict[str, str]:
 
 
 def _classes_of(layer: Any) -> int:
-    """Newer versions of the layer do not say: scores are one a class, priors 4 numbers each."""
+    """Derives the class count, which newer layer versions omit: there is one score per class, and 4
+    numbers per prior.
+    """
     said = int(layer.get_attributes().get("num_classes", 0))
     scores, priors = (layer.input_value(i).partial_shape for i in (1, 2))
     if said > 0 or scores.is_dynamic or priors.is_dynamic:
@@ -66,7 +70,7 @@ def _classes_of(layer: Any) -> int:
 def _card_dims(port: Any, given: tuple[int, ...], batch: int) -> list[Any]:
     own = port.partial_shape
     if not own.rank.is_static or own.rank.get_length() != len(given):
-        return list(batched(given, batch))  # reshape() says what is wrong with it
+        return list(batched(given, batch))  # reshape() reports the error
     dims = [own[axis] if size < 0 else size for axis, size in enumerate(given)]
     if given and given[0] >= 0:
         dims[0] = given[0] * batch
@@ -92,22 +96,22 @@ def input_shapes(network: ov.Model, model: ModelFile, batch: int) -> dict[Any, A
 
 
 def names_of(port: Any) -> list[str]:
-    """Returns the names of a model's input or output, the likeliest to be meant first.
+    """Returns the names of a model's input or output, the most likely one first.
 
     TensorFlow's end in ``:0``, which cards leave out; inner names have a path.
     """
     names = sorted(port.names, key=lambda n: ("/" in n, len(n), n))
     if not names:
-        # an output is called by the layer behind it
+        # an output is named after the layer that produces it
         names = [port.node.friendly_name.partition("/sink_port_")[0]]
     bare = [n[:-2] for n in names if n.endswith(":0") and n[:-2] not in names]
     return names + bare
 
 
 def give_real_outputs(network: ov.Model) -> None:
-    """Makes outputs float32 that a TFLite file quantises.
+    """Dequantises the quantised outputs of a TFLite file to float32.
 
-    OpenVINO would give their whole numbers, and does not tell what these stand for.
+    OpenVINO would return the integers without their quantisation parameters.
     """
     for port in network.outputs:
         whole = port.node.input_value(0)
@@ -115,17 +119,17 @@ def give_real_outputs(network: ov.Model) -> None:
         steps = source.input_values()[0].get_node() if source.get_type_name() == "Convert" else None
         if steps is None or steps.get_type_name() != "FakeQuantize":
             continue
-        for ends, real in ((3, 1), (4, 2)):  # it maps real numbers to whole ones
+        for ends, real in ((3, 1), (4, 2)):  # a quantising layer
             steps.input(ends).replace_source_output(steps.input_value(real))
         steps.output(0).set_names(port.names)
         port.node.input(0).replace_source_output(steps.output(0))
 
 
 def skip_needless_resizing(network: ov.Model, core: ov.Core) -> None:
-    """Removes loops that resize each picture to the size which it has, and give its shape.
+    """Removes loops that resize each image to its existing size and return its shape.
 
-    Detectors of TensorFlow's Object Detection API begin with one, which takes a tenth of the
-    inference. Whether a loop does no more than that is tried: on noise, and on its negative.
+    Detectors from TensorFlow's Object Detection API begin with such a loop, which takes a tenth of
+    the inference time. A loop is removed only if it leaves both noise and its negative unchanged.
     """
     if any(port.partial_shape.is_dynamic for port in network.inputs):
         return
@@ -151,7 +155,7 @@ def _replace_if_idle(network: ov.Model, loop: Any, core: ov.Core) -> None:
             [np.copy(value) for value in compiled(inputs).values()]
             for inputs in (noise, [255 - values for values in noise])
         )
-    except RuntimeError:  # it needs more than the pictures
+    except RuntimeError:  # the loop has inputs other than the images
         return
     instead = []
     for port, one, other in zip(used, first, second, strict=True):

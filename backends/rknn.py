@@ -1,7 +1,8 @@
-"""Rockchip's NPUs (RK3562 to RK3588) by rknn-toolkit-lite2: ``.rknn`` files, each for some chips.
+"""Runs ``.rknn`` files on Rockchip NPUs (RK3562 to RK3588) with rknn-toolkit-lite2.
 
-The toolkit tells nothing of a file's inputs and outputs. So the card says the shape of the inputs,
-and calls the outputs by their place in the file: ``outputs = { boxes = "0", scores = "1" }``.
+Each file is converted for specific SoCs. The toolkit does not report a file's inputs and outputs,
+so the card specifies the input shapes and names the outputs by position: ``outputs = { boxes = "0",
+scores = "1" }``.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ from edgesdk.inference.model_file import ModelFile, check_outputs, check_size
 from edgesdk.inference.worker import WorkerBackend, evidence
 
 _MAGIC = b"RKNN"
-# Cores that can be given work one by one; the others choose theirs, or have one.
+# The number of individually addressable cores. Other SoCs select a core themselves or have only
+# one.
 _CORES = {"rk3588": 3, "rk3576": 2}
 COMPATIBLE = Path("/proc/device-tree/compatible")
 
@@ -59,7 +61,7 @@ class Rknn(WorkerBackend):
         "/usr/lib"
     )
     variant_from = (
-        "convert the model's ONNX file for this chip with rknn-toolkit2, on a PC, and name it as a "
+        "convert the model's ONNX file for this SoC with rknn-toolkit2 on a PC, and add it as a "
         "variant for the backend rknn"
     )
     comes_later = False
@@ -74,8 +76,7 @@ class Rknn(WorkerBackend):
 
 
 def soc() -> str:
-    """Returns the name of this board's chip, such as ``rk3588``; empty where it has no NPU of
-    Rockchip's."""
+    """Returns this board's SoC, such as ``rk3588``; empty if it has no Rockchip NPU."""
     try:
         names = COMPATIBLE.read_text(errors="replace").split("\0")
     except OSError:
@@ -83,7 +84,7 @@ def soc() -> str:
     return next((name[9:15] for name in names if name.startswith("rockchip,rk35")), "")
 
 
-# What follows runs in a worker.
+# The following functions run in a worker.
 
 
 def versions() -> dict[str, str]:
@@ -104,7 +105,7 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     model, (chip, device) = artifact.model, device.split(" ")
     with model.path.open("rb") as file:
         if file.read(4) != _MAGIC:
-            raise ModelInvalid(f"{model.path} is no .rknn file")
+            raise ModelInvalid(f"{model.path} is not an .rknn file")
     runtime = RKNNLite()
     chips = (runtime.list_support_target_platform(str(model.path)) or {}).get(
         "support_target_platform", ()
@@ -114,12 +115,12 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
         raise ModelUnsupported(f"{model.path.name} is converted for {made}, and this is a {chip}")
     if runtime.load_rknn(str(model.path)) != 0:
         raise ModelInvalid(f"rknn-toolkit-lite2 cannot read {model.path}")
-    # Only chips with several cores take a mask.
+    # Only SoCs with several cores take a mask.
     where = {"core_mask": 1 << int(device.partition(":")[2])} if chip in _CORES else {}
     if runtime.init_runtime(**where) != 0:
         raise DeviceUnavailable(
-            f"{model.path.name} does not start on {device}: its rknn-toolkit2, librknnrt.so and "
-            "the kernel's driver have to fit together",
+            f"{model.path.name} does not start on {device}: the versions of rknn-toolkit2, "
+            "librknnrt.so and the kernel driver must be compatible",
             backend=Rknn.name,
             device=device,
         )
@@ -162,7 +163,7 @@ class RknnSession(CheckedSession):
     def _infer(self, arrays: list[NDArray[Any]]) -> list[NDArray[Any]]:
         found: list[NDArray[Any]] | None = self._runtime.inference(inputs=arrays)
         if found is None:  # it logs, and raises nothing
-            raise InferFailed("rknn-toolkit-lite2 gave nothing; its log says why", backend="rknn")
+            raise InferFailed("rknn-toolkit-lite2 returned no outputs; see its log", backend="rknn")
         return found
 
     def _release(self) -> None:
@@ -171,7 +172,7 @@ class RknnSession(CheckedSession):
 
 def _inputs(model: ModelFile) -> tuple[TensorSpec, ...]:
     if not model.inputs:
-        raise CardError(f"{model.path.name} does not tell its inputs: its card has to")
+        raise CardError(f"{model.path.name} does not describe its inputs: specify them in its card")
     specs = []
     for name, shape in model.inputs.items():
         dtype = model.dtypes.get(name, "uint8")

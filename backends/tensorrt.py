@@ -1,7 +1,7 @@
-"""NVIDIA's GPUs and deep learning accelerators by TensorRT: ``.onnx`` files, on a Jetson above all.
+"""Runs ``.onnx`` files on NVIDIA GPUs and DLAs with TensorRT, primarily on Jetson.
 
-An engine is built for one chip and one release of TensorRT, which takes minutes; it is kept, and
-built anew for another. Written against what TensorRT 10.3 to 11.4 have alike.
+Building an engine takes minutes, so it is cached for each device type and TensorRT release. The
+adapter uses the API that is common to TensorRT 10.3 to 11.4.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ def backend() -> TensorRt:
 class TensorRt(CompilerBackend["Engine"]):
     """Runs models in TensorRT. Thread-safe.
 
-    Devices are ``gpu:0``, ..., and those of a Jetson's accelerators that are declared, such as
-    ``tensorrt:dla:0``: they save power, not time, and want an engine of their own.
+    Devices are ``gpu:0``, ..., and a Jetson's DLAs if declared, such as ``tensorrt:dla:0``. A DLA
+    saves power rather than time, and needs its own engine.
     """
 
     name = package = "tensorrt"
@@ -78,12 +78,15 @@ class TensorRt(CompilerBackend["Engine"]):
     def probe(self) -> Probe:
         found = super().probe()
         if found.reason == "package":
-            step = "it comes with JetPack: make the environment with --system-site-packages"
+            step = "it comes with JetPack: create the environment with --system-site-packages"
             return replace(found, next_step=step)
         versions: dict[str, str] = {}
         with suppress(BackendError):
             versions = {self.title: self.version(), **cuda().versions()}
-        step = "install TensorRT, CUDA and the driver of one release; on a Jetson, of one JetPack"
+        step = (
+            "install matching releases of TensorRT, CUDA and the driver; on a Jetson, take all "
+            "from one JetPack"
+        )
         return replace(found, versions=versions, next_step="" if found.available else step)
 
     def version(self) -> str:
@@ -145,13 +148,13 @@ class TensorRt(CompilerBackend["Engine"]):
 
 
 def _gpu(device: str) -> int:
-    """Returns the GPU of *device*; a Jetson, which has accelerators, has one."""
+    """Returns the GPU of *device*. A Jetson, the only platform with DLAs, has one GPU."""
     kind, _, number = device.partition(":")
     return int(number) if kind == "gpu" else 0
 
 
 def _log() -> Any:
-    """Returns a new log that keeps what goes wrong: TensorRT raises nothing, and says it there."""
+    """Returns a new logger that collects errors, which TensorRT logs instead of raising."""
     trt = TensorRt.imported()
 
     class Log(trt.ILogger):  # type: ignore[misc, name-defined]
@@ -167,16 +170,16 @@ def _log() -> Any:
 
 
 def _made(kind: Any, log: Any) -> Any:
-    """Returns a new Builder or Runtime. Raises DeviceUnavailable with what TensorRT said."""
+    """Returns a new Builder or Runtime. Raises DeviceUnavailable with TensorRT's message."""
     try:
         return kind(log)
-    except TypeError:  # its libraries gave nothing
-        said = "; ".join(log.errors)[:300] or "its libraries and the driver do not fit together"
+    except TypeError:  # its libraries returned null
+        said = "; ".join(log.errors)[:300] or "its libraries are incompatible with the driver"
         raise DeviceUnavailable(f"TensorRT does not start: {said}", backend="tensorrt") from None
 
 
 def _monitor(trt: Any, progress: Progress | None, cancel: threading.Event | None) -> Any:
-    """Returns what TensorRT tells of a build, phase by phase, and asks whether to go on."""
+    """Returns a monitor that reports a build's progress by phase, and can cancel it."""
 
     class Monitor(trt.IProgressMonitor):  # type: ignore[misc]
         def __init__(self) -> None:
@@ -206,7 +209,7 @@ def _built(
     progress: Progress | None,
     cancel: threading.Event | None,
 ) -> bytes:
-    """Returns an engine for *device*, as TensorRT writes it."""
+    """Builds a serialised engine for *device*."""
     cuda().use(_gpu(device))
     log = _log()
     builder = _made(trt.Builder, log)
@@ -232,7 +235,7 @@ def _built(
     if cancel is not None and cancel.is_set():
         raise Cancelled(f"preparing {model.path.name} was cancelled", backend="tensorrt")
     if plan is None:
-        said = "; ".join(log.errors[-2:]) or "it does not say why"
+        said = "; ".join(log.errors[-2:]) or "no reason was reported"
         raise PrepareFailed(
             f"TensorRT cannot build {model.path.name} for {device}: {said[:300]}",
             backend="tensorrt",
@@ -261,7 +264,9 @@ def _unread(model: ModelFile, errors: list[Any]) -> EdgeError:
 
 
 def _set_shapes(network: Any, model: ModelFile, profile: Any) -> bool:
-    """Fixes what the file leaves open; returns whether the batch stays open, as *profile* says."""
+    """Fixes the file's dynamic dimensions. Returns whether the batch stays dynamic, as set in
+    *profile*.
+    """
     inputs = [network.get_input(number) for number in range(network.num_inputs)]
     is_open = False
     for found, said in zip(inputs, card_shapes(model, [(i.name,) for i in inputs]), strict=True):
@@ -275,7 +280,7 @@ def _set_shapes(network: Any, model: ModelFile, profile: Any) -> bool:
             )
         one = [d if d >= 0 else s for d, s in zip(own, said or (1, *own[1:]), strict=True)]
         if min(one, default=1) < 0:
-            raise CardError(f"{model.path.name} leaves the size of {found.name!r} open: {one}")
+            raise CardError(f"{model.path.name} has a dynamic size for {found.name!r}: {one}")
         check_size(model.path.name, found.name, one, 4)
         if own and own[0] < 0:
             is_open = True
@@ -285,7 +290,7 @@ def _set_shapes(network: Any, model: ModelFile, profile: Any) -> bool:
 
 
 class Engine:
-    """Holds an engine that is ready to run, with memory that it shares with the processor."""
+    """Holds an engine that is ready to run, with memory that it shares with the CPU."""
 
     def __init__(self, plan: bytes, device: str, card: ModelFile) -> None:
         trt, log = TensorRt.imported(), _log()
@@ -298,7 +303,7 @@ class Engine:
         self._engine = runtime.deserialize_cuda_engine(plan)
         self._context = self._engine and self._engine.create_execution_context()
         if self._context is None:
-            raise PrepareFailed("TensorRT does not take the engine: " + "; ".join(log.errors)[:300])
+            raise PrepareFailed("TensorRT rejected the engine: " + "; ".join(log.errors)[:300])
         engine, context = self._engine, self._context
         names = [engine.get_tensor_name(n) for n in range(engine.num_io_tensors)]
         given = [n for n in names if engine.get_tensor_mode(n) == trt.TensorIOMode.INPUT]
@@ -342,7 +347,7 @@ class Engine:
         return found
 
     def close(self) -> None:
-        """Gives the GPU's memory back."""
+        """Frees the GPU memory."""
         self._cuda.end(self._stream)
         self._context = self._engine = None
         self._memory = {}

@@ -1,7 +1,8 @@
-"""Servers of Frigate's ``zmq`` protocol as devices: a Mac, a Ryzen AI, another recorder's detector.
+"""Uses servers of Frigate's ``zmq`` protocol as devices: a Mac, a Ryzen AI, another NVR's detector.
 
-The server gets the model's file once, then a tensor a request, and answers 20 rows of class, score,
-ymin, xmin, ymax, xmax. Name it under ``[node]``: ``devices = ["zmq:tcp://mac.local:5555"]``.
+The server receives the model file once, then one tensor per request, and returns 20 rows of class,
+score, ymin, xmin, ymax, xmax. Configure it under ``[node]``: ``devices =
+["zmq:tcp://mac.local:5555"]``.
 """
 
 from __future__ import annotations
@@ -40,16 +41,16 @@ from edgesdk.inference.model_file import ModelFile, check_size
 _ROWS = 20
 _NUMBERS = 6 * _ROWS
 _LOAD_S = 30.0
-"""What Frigate itself allows for the file to be sent and loaded."""
+"""Frigate's own timeout for sending and loading the file."""
 _ANSWER_S = 1.0
 _MAX_ANSWER = 1 << 16
 _MAX_CLASS = 100_000
-# The protocol's name for what the model gives, by the card's [decode] kind.
+# The protocol's model type, by the card's [decode] kind.
 _TYPES = {"ssd-nms": "ssd", "tflite-postprocess": "ssd", "yolo-v8": "yologeneric", "yolox": "yolox"}
 
 
 class _Reply(msgspec.Struct):
-    """The JSON that a server answers, of all kinds of request."""
+    """Is a server's JSON response to any kind of request."""
 
     model_available: bool = False
     model_saved: bool = False
@@ -79,15 +80,15 @@ class ZmqServers(BaseBackend):
         found = Probe(True, version, versions={"pyzmq": version})
         if declared_devices(self.name):
             return found
-        step = 'name one: devices = ["zmq:tcp://HOST:5555"] under [node]'
-        return replace(found, detail="no detection server is named", next_step=step)
+        step = 'configure one: devices = ["zmq:tcp://HOST:5555"] under [node]'
+        return replace(found, detail="no detection server is configured", next_step=step)
 
     def devices(self) -> list[Device]:
         return [Device(address, "other", address) for address in declared_devices(self.name)]
 
     def supports(self, model: ModelFile, device: str) -> Support:
         if model.decode not in _TYPES:
-            return Support("no", f"the protocol has no word for models of kind {model.decode!r}")
+            return Support("no", f"the protocol does not support models of kind {model.decode!r}")
         return super().supports(model, device)
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> ZmqSession:
@@ -96,15 +97,15 @@ class ZmqServers(BaseBackend):
 
 
 class ZmqSession(CheckedSession):
-    """Runs a model on a server. A server that is silent, or restarts, raises DeviceLost."""
+    """Runs a model on a server. Raises DeviceLost if the server times out or restarts."""
 
     def __init__(self, artifact: Artifact, address: str) -> None:
         model = artifact.model
         self._type = _TYPES.get(model.decode, "")
         if not self._type:
             raise ModelUnsupported(
-                f"Frigate's protocol has no word for models of kind {model.decode or 'unknown'!r}; "
-                f"it knows {', '.join(_TYPES)}"
+                "Frigate's protocol does not support models of kind "
+                f"{model.decode or 'unknown'!r}; supported: {', '.join(_TYPES)}"
             )
         if len(model.inputs) != 1:
             raise ModelUnsupported(f"{model.path.name} has several inputs; the protocol sends one")
@@ -136,14 +137,14 @@ class ZmqSession(CheckedSession):
 
     def _introduce(self, model: ModelFile) -> None:
         """Sends the model's file, unless the server has it."""
-        # By its digest too: two versions of one file are two models.
+        # The name includes the digest, so that two versions of one file are different models.
         name = f"{model.path.stem}-{model.sha256[:12]}.onnx"
         reply = self._told({"model_request": True, "model_name": name})
         if not reply.model_available:
             data = Path(model.path).read_bytes()
             reply = self._told({"model_data": True, "model_name": name}, data)
         if not reply.model_loaded:
-            raise ModelInvalid(f"{self._address} does not take {model.path}: see its log")
+            raise ModelInvalid(f"{self._address} rejected {model.path}: see its log")
 
     def _told(self, header: dict[str, Any], *frames: bytes) -> _Reply:
         answer = self._ask(header, *frames, seconds=_LOAD_S if frames else 5.0)
@@ -151,7 +152,7 @@ class ZmqSession(CheckedSession):
             return msgspec.json.decode(answer[0], type=_Reply)
         except msgspec.DecodeError:
             raise DeviceUnavailable(
-                f"{self._address} answers, but not as a server of Frigate's zmq protocol does",
+                f"{self._address} responds, but not with Frigate's zmq protocol",
                 backend="zmq",
                 device=self._address,
             ) from None
@@ -162,7 +163,7 @@ class ZmqSession(CheckedSession):
         answer = self._ask(header, array.data.cast("B"), seconds=_ANSWER_S)
         if len(answer[-1]) != 4 * _NUMBERS:
             raise InferFailed(
-                f"{self._address} answered {len(answer[-1])} bytes instead of 20 rows",
+                f"{self._address} returned {len(answer[-1])} bytes instead of 20 rows",
                 backend="zmq",
                 device=self._address,
             )
@@ -171,9 +172,11 @@ class ZmqSession(CheckedSession):
         sound = np.isfinite(rows).all() and scores.min() >= 0 and scores.max() <= 1.01
         sound &= classes.min() >= 0 and classes.max() < _MAX_CLASS and not (classes % 1).any()
         sound &= (boxes[..., :2] <= boxes[..., 2:]).all()
-        # Boxes may stick out of the picture, but not by its size.
+        # Boxes may extend beyond the image, but by less than its size.
         if not sound or np.abs(boxes - 0.5).max() > 1.5:
-            raise InferFailed(f"{self._address} answered rows that are no boxes", backend="zmq")
+            raise InferFailed(
+                f"{self._address} returned rows that are not valid boxes", backend="zmq"
+            )
         return {
             "boxes": boxes.copy(),
             "classes": classes.copy(),
@@ -182,8 +185,11 @@ class ZmqSession(CheckedSession):
         }
 
     def _ask(self, header: dict[str, Any], *frames: Any, seconds: float) -> list[bytes]:
-        """One request and its answer. After a silence the socket is new: the old one waits for the
-        late answer, and would take it for that of the next request."""
+        """Sends one request and returns its response.
+
+        After a timeout the socket is replaced, or a late response would be matched to the next
+        request.
+        """
         import zmq
 
         if self._socket is None:
@@ -194,7 +200,7 @@ class ZmqSession(CheckedSession):
                 self._socket.connect(self._address)
             except zmq.ZMQError as error:
                 raise DeviceUnavailable(
-                    f"{self._address!r} is no address of ZeroMQ: {error}; such as "
+                    f"{self._address!r} is not a ZeroMQ address: {error}; example: "
                     "tcp://mac.local:5555",
                     backend="zmq",
                     device=self._address,
@@ -205,7 +211,7 @@ class ZmqSession(CheckedSession):
             return answer
         self._release()
         raise DeviceLost(
-            f"{self._address} did not answer within {seconds:g} s",
+            f"{self._address} did not respond within {seconds:g} s",
             backend="zmq",
             device=self._address,
         )

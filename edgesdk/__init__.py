@@ -1,16 +1,16 @@
-"""edgesdk: the cameras of a LAN as one compute cluster.
+"""edgesdk: distributed video analytics for a LAN.
 
-::
+```python
+import edgesdk as edge
 
-    import edgesdk as edge
+@edge.app(deadline="500ms")
+def people(camera: edge.Camera):
+    moving = camera.sample(fps=10).gate()
+    tracks = moving.detect("detect, has class person", classes=["person"]).track()
+    return {"tracks": tracks, "people": tracks.count()}
+```
 
-    @edge.app(deadline="500ms")
-    def people(camera: edge.Camera):
-        moving = camera.sample(fps=10).gate()
-        tracks = moving.detect("detect, has class person", classes=["person"]).track()
-        return {"tracks": tracks, "people": tracks.count()}
-
-Names are imported when first used, so that ``import edgesdk`` is quick.
+Names are imported on first use, so that ``import edgesdk`` is fast.
 """
 
 from __future__ import annotations

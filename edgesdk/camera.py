@@ -1,19 +1,19 @@
-"""Gives OpenCV scripts of one's own the pictures of a camera, and takes their results.
+"""Provides camera frames to OpenCV scripts and collects their results.
 
-::
+```python
+import cv2, edgesdk.camera as camera
 
-    import cv2, edgesdk.camera as camera
+video = camera.open()                       # cv2.VideoCapture(...) also works
+while True:
+    ok, frame = video.read()
+    if not ok:
+        break
+    edges = cv2.Canny(frame, 100, 200)
+    camera.save(share=edges.mean() / 255, edges=edges)   # replaces print and cv2.imwrite
+```
 
-    video = camera.open()                       # cv2.VideoCapture(...) does the same here
-    while True:
-        there, frame = video.read()
-        if not there:
-            break
-        edges = cv2.Canny(frame, 100, 200)
-        camera.save(share=edges.mean() / 255, edges=edges)   # was print and cv2.imwrite
-
-Run it with ``edgesdk run SCRIPT.py --camera NAME=URI``. It runs in a sandbox, one process a camera:
-see ``docs/programs.md``.
+Run a script with ``edgesdk run SCRIPT.py --camera NAME=URI``. It runs in a sandbox, with one
+process per camera. See ``docs/programs.md``.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from edgesdk.values import Picture, plain
 __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
 
 SOCKET = "EDGESDK_CAMERA"
-"""The environment variable that holds the number of the socket to the node."""
+"""The environment variable that holds the file descriptor of the socket to the node."""
 LENGTH = struct.Struct("<I")
 
 
 class FrameHeader(msgspec.Struct, frozen=True, array_like=True):
-    """Goes before a frame's pixels, uint8 ``[height, width, 3]`` BGR. *utc*: seconds since 1970."""
+    """Precedes a frame's pixels, uint8 ``[height, width, 3]`` BGR. *utc* is seconds since 1970."""
 
     sequence: int
     utc: float
@@ -49,14 +49,16 @@ class FrameHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScriptAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """Holds what a script saved since its last frame. *ended*: it takes no further one."""
+    """Holds the fields that a script saved since its last frame. *ended*: it reads no
+    more frames.
+    """
 
     ended: bool
     fields: dict[str, Any]
 
 
 class Video:
-    """Reads frames as ``cv2.VideoCapture`` does. One thread at a time."""
+    """Reads frames like ``cv2.VideoCapture``. Not thread-safe."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection: socket.socket | None = connection
@@ -66,17 +68,17 @@ class Video:
 
     @property
     def time(self) -> float:
-        """Returns when the last frame was captured: seconds since 1970."""
+        """Returns the capture time of the last frame, in seconds since 1970."""
         return 0.0 if self._header is None else self._header.utc
 
     def read(self, image: object = None) -> tuple[bool, NDArray[np.uint8] | None]:
-        """Waits for the next frame; ``(False, None)`` once there is none any more."""
+        """Waits for the next frame. Returns ``(False, None)`` at the end of the stream."""
         self._look()
         frame, self._next = self._next, None
         return frame is not None, frame
 
     def grab(self) -> bool:
-        """Waits for the next frame, which :meth:`retrieve` gives."""
+        """Waits for the next frame, which :meth:`retrieve` then returns."""
         self._next = None
         self._look()
         return self._next is not None
@@ -86,15 +88,18 @@ class Video:
         return self._next is not None, self._next
 
     def open(self, *ignored: object) -> bool:
-        """Is called by scripts that make a ``cv2.VideoCapture()`` first; it has its camera then."""
+        """Supports scripts that create an empty ``cv2.VideoCapture()``; the camera is
+        already open.
+        """
         return self.isOpened()
 
     def isOpened(self) -> bool:
         return self._connection is not None
 
     def get(self, property: int) -> float:
-        """Returns the frame's width, height, rate, number or time, by OpenCV's numbers; 0 for what
-        a camera does not have."""
+        """Returns the frame's width, height, rate, number or time for an OpenCV property id, and 0
+        for other properties.
+        """
         import cv2
 
         if self._header is None:
@@ -113,11 +118,11 @@ class Video:
         return float(known.get(property, 0))
 
     def set(self, property: int, value: float) -> bool:
-        """Changes nothing: the camera belongs to others too."""
+        """Has no effect, because the camera is shared with other applications."""
         return False
 
     def release(self) -> None:
-        """Takes no further frame."""
+        """Stops reading frames."""
         if self._connection is not None:
             self.finish()
 
@@ -126,14 +131,14 @@ class Video:
         self._fields.update(fields)
 
     def finish(self) -> None:
-        """Tells the node the last results, and closes the connection."""
+        """Sends the last results to the node and closes the connection."""
         if self._connection is not None:
             self._tell(ended=True)
             self._connection.close()
             self._connection = None
 
     def _look(self) -> None:
-        """Sees to it that the next frame is there, unless the camera has ended."""
+        """Prefetches the next frame, unless the stream has ended."""
         if self._next is not None or self._connection is None:
             return
         self._tell(ended=False)
@@ -173,41 +178,42 @@ _video: Video | None = None
 
 
 def open(*ignored: object) -> Video:
-    """Returns the camera's video. What ``cv2.VideoCapture`` was given may stay there.
+    """Returns the camera's video. Arguments meant for ``cv2.VideoCapture`` are ignored.
 
-    Raises UsageError where the script was not started by edgesdk.
+    Raises UsageError if the script was not started by edgesdk.
     """
     global _video
     if _video is None:
         number = os.environ.get(SOCKET, "")
         if not number.isdigit():
             raise UsageError(
-                "a script that uses edgesdk.camera gets its pictures from edgesdk: start it with "
-                "edgesdk run SCRIPT.py --camera NAME=URI"
+                "a script that uses edgesdk.camera receives its frames from edgesdk: start it "
+                "with edgesdk run SCRIPT.py --camera NAME=URI"
             )
         _video = Video(socket.socket(fileno=int(number)))
     return _video
 
 
 def save(**fields: Any) -> None:
-    """Adds to the result of the frame that was read last.
+    """Adds fields to the result of the most recently read frame.
 
-    Numbers, texts, and lists and dicts of them stay what they are. Arrays of uint8 or bool with
-    two or more dimensions become pictures, others lists. Raises TypeError for what is neither.
+    Numbers, strings, and lists and dicts of them are stored unchanged. uint8 or bool arrays with
+    two or more dimensions become images, and other arrays become lists. Any other type raises
+    TypeError.
     """
     found = {name: _storable(name, value) for name, value in fields.items()}
     open().save(found)
 
 
 def finish() -> None:
-    """Tells the node the last results, if the script has opened its camera."""
+    """Sends the last results to the node, if the script has opened its camera."""
     if _video is not None:
         _video.finish()
 
 
 def _storable(name: str, value: Any) -> Any:
     if name == "type":
-        raise TypeError("save(type=...): this name is taken; choose another one")
+        raise TypeError("save(type=...): this name is reserved; choose another one")
     if isinstance(value, np.ndarray) and value.ndim > 1 and value.dtype in (np.uint8, np.bool_):
         value = Picture.encode(value)
     value = plain(value)

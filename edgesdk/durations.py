@@ -1,4 +1,4 @@
-"""Parses times, durations and sizes as people type them, and refuses what is ambiguous.
+"""Parses times, durations and sizes as users type them, and rejects ambiguous input.
 
 Every flag and configuration key that takes one of them is read here. Each parser raises ValueError
 with a message that begins with "expected"; the caller adds the name and the value.

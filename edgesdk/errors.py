@@ -1,8 +1,8 @@
-"""Defines every error that edgesdk raises on purpose.
+"""Defines edgesdk's exceptions.
 
-Messages name the thing, its value, and the way out. The command line prints them on one line (a
-ConfigError on one for each mistake) and ends with :attr:`EdgeError.exit_code`, which a class
-inherits from its base; docs/contract.md lists the codes.
+A message names the subject, its value and the remedy. The CLI prints it on one line (a ConfigError
+on one line per error) and exits with :attr:`EdgeError.exit_code`, which a class inherits from its
+base. docs/commands.md lists the exit codes.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ __all__ = [
 
 
 class EdgeError(Exception):
-    """Reports whatever edgesdk raises on purpose: ``except EdgeError`` catches all of it."""
+    """Is the base class of all edgesdk exceptions."""
 
     exit_code = 1
 
@@ -71,11 +71,13 @@ class UsageError(EdgeError):
 
 
 class ConfigError(UsageError):
-    """Reports mistakes in a configuration file, each with file, line, field, value, expectation."""
+    """Reports errors in a configuration file, each with its file, line, field and value, and the
+    expected value.
+    """
 
 
 class PortalError(UsageError):
-    """Reports what the portal refuses, and why; *status* is the answer's HTTP status."""
+    """Reports a request that the portal refuses; *status* is the HTTP status of the response."""
 
     def __init__(self, message: str, *, status: int = 400) -> None:
         super().__init__(message)
@@ -83,11 +85,11 @@ class PortalError(UsageError):
 
 
 class GraphError(UsageError):
-    """Reports a mistake in an application, with operator, parameter and ``file:line``."""
+    """Reports an error in an application, with the operator, the parameter and ``file:line``."""
 
 
 class ProgramError(UsageError):
-    """Reports a script that failed, with its traceback, or a machine that cannot confine it."""
+    """Reports a failed script, with its traceback, or a machine that cannot sandbox it."""
 
 
 class ModelError(EdgeError):
@@ -97,11 +99,13 @@ class ModelError(EdgeError):
 
 
 class CardError(ModelError):
-    """Reports a mistake in a card; the message has file, line, field, value and expectation."""
+    """Reports an error in a model card, with its file, line, field and value, and the expected
+    value.
+    """
 
 
 class ModelNotFound(ModelError):
-    """Reports that no card matches a reference, or that a file is missing; says how to get it."""
+    """Reports a reference that matches no card, or a missing model file, and how to obtain it."""
 
 
 class UnknownModel(GraphError, ModelNotFound):
@@ -111,11 +115,13 @@ class UnknownModel(GraphError, ModelNotFound):
 
 
 class ModelInvalid(ModelError):
-    """Reports a file that the runtime cannot read, or whose outputs are not what the card says."""
+    """Reports a model file that the runtime cannot read, or whose outputs do not match its card."""
 
 
 class ModelUnsupported(ModelError):
-    """Reports that the runtime cannot run this model; *operators*: those it lacks, if it says."""
+    """Reports that the runtime cannot run a model; *operators* lists the unsupported ones, if
+    known.
+    """
 
     def __init__(self, message: str, operators: tuple[str, ...] = ()) -> None:
         super().__init__(message)
@@ -123,7 +129,7 @@ class ModelUnsupported(ModelError):
 
 
 class DigestMismatch(ModelError):
-    """Reports bytes that differ from the SHA-256 that a card or a catalogue names."""
+    """Reports data that does not match the SHA-256 in a card or catalogue."""
 
 
 class BackendError(EdgeError):
@@ -145,7 +151,7 @@ Reason = Literal["package", "library", "abi", "driver", "permission", "version"]
 
 
 class BackendUnavailable(BackendError):
-    """Reports that the runtime cannot be used on this machine; *reason* says what is missing."""
+    """Reports that a runtime cannot be used on this machine; *reason* names the missing part."""
 
     def __init__(
         self, message: str, *, reason: Reason, backend: str = "", detail: str = ""
@@ -155,7 +161,7 @@ class BackendUnavailable(BackendError):
 
 
 class DeviceUnavailable(BackendError):
-    """Reports that the device does not exist here, or that this runtime cannot use it."""
+    """Reports a device that does not exist on this machine, or that the runtime cannot use."""
 
 
 class DeviceBusy(BackendError):
@@ -165,17 +171,19 @@ class DeviceBusy(BackendError):
 
 
 class DeviceLost(BackendError):
-    """Reports that the device disappeared while it was in use; it may come back."""
+    """Reports that a device disappeared while in use. It may recover."""
 
     retryable = True
 
 
 class PrepareFailed(BackendError):
-    """Reports a model that the runtime cannot compile or load; *detail* has its words."""
+    """Reports a model that the runtime cannot compile or load; *detail* is the
+    runtime's message.
+    """
 
 
 class InputMismatch(BackendError):
-    """Reports an input of the wrong name, dtype or shape; checked before the runtime gets it."""
+    """Reports an input with the wrong name, dtype or shape, before it reaches the runtime."""
 
 
 class OutOfMemory(BackendError):
@@ -185,19 +193,19 @@ class OutOfMemory(BackendError):
 
 
 class DeadlineExceeded(BackendError):
-    """Reports an inference that was given up because its deadline had passed."""
+    """Reports an inference that was abandoned because its deadline had passed."""
 
 
 class Cancelled(BackendError):
-    """Reports that something was stopped on request: a preparation, an inference, a start."""
+    """Reports that a model preparation, an inference or a start was cancelled on request."""
 
 
 class InferFailed(BackendError):
-    """Reports that the runtime failed on valid inputs; *detail* has its words."""
+    """Reports that the runtime failed on valid inputs; *detail* is the runtime's message."""
 
 
 class PeerFailed(BackendError):
-    """Reports that another node could not do what it was asked; *node* is its name."""
+    """Reports that a peer could not complete a request; *node* is the peer's name."""
 
     retryable = True
 
@@ -209,19 +217,21 @@ class PeerFailed(BackendError):
 
 
 class WorkerCrashed(BackendError):
-    """Reports a worker process that ended unexpectedly; *detail* has its signal and last words."""
+    """Reports a worker process that exited unexpectedly; *detail* has its signal and
+    last output.
+    """
 
     retryable = True
 
 
 class CaptureError(EdgeError):
-    """Reports a source that cannot be opened, read or decoded; its credentials are hidden."""
+    """Reports a source that cannot be opened, read or decoded. Credentials are redacted."""
 
     exit_code = 5
 
 
 class RingError(EdgeError):
-    """Reports a failed call on a ring; *code* is what the C library returned (negative)."""
+    """Reports a failed call on a ring; *code* is the C library's negative return value."""
 
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)
@@ -229,11 +239,11 @@ class RingError(EdgeError):
 
 
 class RingBusy(RingError):
-    """Reports that another process writes the ring, or that it has no room for one more reader."""
+    """Reports that the ring already has a writer, or that its reader limit is reached."""
 
 
 class RingInvalid(RingError):
-    """Reports shared memory that is no valid ring: damaged, foreign, or of another version."""
+    """Reports shared memory that is not a valid ring: damaged, foreign, or of another version."""
 
 
 class RingStale(RingError):
@@ -241,7 +251,9 @@ class RingStale(RingError):
 
 
 class AdmissionRefused(EdgeError):
-    """Reports a deadline that the scheduler can never keep; *needed_ns*: the shortest possible."""
+    """Reports a deadline that the scheduler can never meet; *needed_ns* is the shortest feasible
+    one.
+    """
 
     def __init__(self, message: str, *, needed_ns: int) -> None:
         super().__init__(message)
@@ -249,11 +261,11 @@ class AdmissionRefused(EdgeError):
 
 
 class WireError(EdgeError):
-    """Reports data from another node that are malformed, too large, or not what was asked for."""
+    """Reports data from a peer that is malformed, too large, or does not match the request."""
 
 
 class MessageError(WireError):
-    """Reports a malformed message: cut short, out of range, or of another protocol."""
+    """Reports a malformed message: truncated, out of range, or of another protocol."""
 
 
 class NetworkUnavailable(EdgeError):
@@ -263,7 +275,7 @@ class NetworkUnavailable(EdgeError):
 
 
 class SinkError(EdgeError):
-    """Reports that results cannot be written, or not by this process."""
+    """Reports that results cannot be written, or that another process owns the destination."""
 
     exit_code = 7
 
@@ -275,7 +287,7 @@ class ClusterError(EdgeError):
 
 
 class BundleError(ClusterError):
-    """Reports an unusable bundle or operator's folder, by file, and what to do."""
+    """Reports an unusable bundle or administrator's folder, with the file and the remedy."""
 
 
 Cause = Literal[
@@ -294,21 +306,27 @@ Cause = Literal[
 
 
 class JoinError(ClusterError):
-    """Reports that a box could not join a cluster; the message says why and what to do."""
+    """Reports that a node could not join a cluster, with the cause and the remedy."""
 
 
 class HistoryError(EdgeError):
-    """Reports something of the past that is damaged, or gone."""
+    """Reports a recording or stored value that is damaged or missing."""
 
 
 class PeerError(ClusterError):
-    """Reports a node that does not answer as it should.
+    """Reports a node that does not respond correctly. *cause* is one of:
 
-    *cause*: ``another cluster`` (certificates of two clusters met), ``expired``, ``clock`` (a
-    certificate is not valid yet: a clock is wrong), ``removed`` (revoked), ``role`` (not allowed to
-    ask this), ``identity`` (another node answers there), ``not listening`` (the machine says so),
-    ``unreachable`` (no way there), ``silent`` (no answer in time), ``refused`` (it answered that it
-    will not), ``protocol`` (no edgesdk).
+    - ``another cluster``: the certificates belong to different clusters.
+    - ``expired``: a certificate has expired.
+    - ``clock``: a certificate is not valid yet, so a clock is wrong.
+    - ``removed``: a certificate is revoked.
+    - ``role``: the caller's role does not permit the request.
+    - ``identity``: a different node responds at that address.
+    - ``not listening``: the machine refused the connection.
+    - ``unreachable``: there is no route to the machine.
+    - ``silent``: the request timed out.
+    - ``refused``: the node rejected the request.
+    - ``protocol``: the other side is not edgesdk.
     """
 
     def __init__(self, message: str, *, cause: Cause) -> None:
@@ -321,13 +339,13 @@ class MalformedMessage(ClusterError):
 
 
 class PlanError(EdgeError):
-    """Reports that no plan was found that places every stream, and what the best one lacks."""
+    """Reports that no plan placing every stream was found, and what the best plan lacks."""
 
     exit_code = 9
 
 
 class PlanInfeasible(PlanError):
-    """Reports that no plan exists, proven; *shortages*: what is short, and by how much."""
+    """Reports that no plan exists (proven); *shortages* lists each resource and its deficit."""
 
     def __init__(self, message: str, *, shortages: tuple[str, ...] = ()) -> None:
         super().__init__(message)
@@ -335,7 +353,9 @@ class PlanInfeasible(PlanError):
 
 
 class ProviderError(EdgeError):
-    """Reports that a source of machines refuses, or cannot be reached; names it and the machine."""
+    """Reports that a machine provider refused a request or is unreachable. The message names the
+    provider and the machine.
+    """
 
     exit_code = 9
 

@@ -1,7 +1,7 @@
-"""Says where a node may listen: on loopback, but for what the cluster's certificates guard.
+"""Validates listen addresses.
 
-The web UI and metrics have no TLS, so they stay on loopback. The port of ``[cluster]`` speaks
-to members only, hence may be anywhere.
+The web UI and metrics have no TLS, so they are restricted to loopback. The ``[cluster]`` port
+requires mutual TLS, so it may listen on any address.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from edgesdk.errors import UsageError
 LISTEN_FORM = 'a loopback address and a port, such as "127.0.0.1:8080" or "[::1]:8080"'
 
 MEMBER_LISTEN_FORM = (
-    'an IPv4 address of this machine (0.0.0.0: all) and a port, such as "0.0.0.0:7440"; nodes talk '
-    "over IPv4 only"
+    'an IPv4 address of this machine (0.0.0.0: all) and a port, such as "0.0.0.0:7440"; clusters '
+    "support IPv4 only"
 )
 
 _FORM = re.compile(r"(?:\[(?P<v6>[^\]\s]+)\]|(?P<host>[^\s:/\[\]]*)):(?P<port>\d{1,5})")
@@ -40,8 +40,8 @@ def parse_listen(text: str) -> tuple[str, int]:
         loopback = False
     if not loopback:
         raise UsageError(
-            f"cannot listen on {text!r}: expected {LISTEN_FORM}; this page asks for no "
-            "password, so only this machine may open it (from another one, use ssh -L)"
+            f"cannot listen on {text!r}: expected {LISTEN_FORM}; the web UI has no password, so "
+            "it listens on loopback only (for remote access, use ssh -L)"
         )
     return host, port
 

@@ -1,6 +1,6 @@
-"""Logs to standard error for the commands: one line an event, credentials hidden.
+"""Sets up the CLI's logging: one line per event on standard error, with credentials redacted.
 
-A library that is embedded sets up no logging; only the commands call :func:`log_to_stderr`.
+Only the commands call :func:`log_to_stderr`. Used as a library, edgesdk configures no logging.
 """
 
 from __future__ import annotations
@@ -77,5 +77,5 @@ class ThrottledLogger:
                 heard.untold += 1
                 return
             untold, heard.untold, heard.told_ns = heard.untold, 0, now_ns
-        more = f" (and {untold} times since this was told last)" if untold else ""
+        more = f" (repeated {untold} times since the last report)" if untold else ""
         self._log.warning("%s%s", what, more, exc_info=error)

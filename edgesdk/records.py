@@ -1,8 +1,8 @@
-"""Defines the documents that edgesdk writes: the result record, the counts of a run, an error.
+"""Defines the JSON documents that edgesdk writes: result records, run summaries and errors.
 
-They are what ``docs/contract.md`` describes, and :mod:`edgesdk.schemas` derives the JSON Schemas
-from them. Structs are immutable, hence shared between threads as they are; the dicts and lists in
-them are immutable by convention. Encoding writes every field, so a reader may rely on each key.
+``docs/results.md`` describes them, and :mod:`edgesdk.schemas` derives their JSON Schemas. Structs
+are immutable and can be shared between threads; the dicts and lists in them are immutable by
+convention. Encoding writes every field, so readers can rely on every key being present.
 """
 
 from __future__ import annotations
@@ -30,20 +30,23 @@ Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class CaptureTime(msgspec.Struct, frozen=True, kw_only=True):
-    """Says when a frame was captured: UTC since 1970, and CLOCK_MONOTONIC of the capturing node."""
+    """Holds a frame's capture time: UTC since 1970, and CLOCK_MONOTONIC of the capturing node."""
 
     utc_ns: int
     mono_ns: int
 
 
 class Offload(msgspec.Struct, frozen=True, kw_only=True):
-    """Says how work came to the node that did it from the one that has the camera.
+    """Describes how work was offloaded from the camera's node to the node that ran it.
 
-    *origin* is that one's name. *codec*: what compressed the pictures; None: they travelled raw.
-    *wire_ns*: what the way there and back took. *differs*: what of that which makes bytes was not
-    as on the origin (``variant``, ``backend``, ``backend version``, ``executed on``, ``hardware``,
-    ``precision``, ``wire codec``); empty: the origin's own session would have given the same bytes;
-    None: the origin never had one to compare with.
+    Attributes:
+        origin: The name of the camera's node.
+        codec: The codec that compressed the images, or None if they were sent uncompressed.
+        wire_ns: The round-trip transfer time.
+        differs: The factors that differ from the origin's session and can change the output
+            (``variant``, ``backend``, ``backend version``, ``executed on``, ``hardware``,
+            ``precision``, ``wire codec``). Empty if the origin would have produced the same bytes.
+            None if the origin never had a session to compare with.
     """
 
     origin: str
@@ -53,11 +56,11 @@ class Offload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
-    """Says what made a part of the outputs: one entry for each inference operator, and for each of
-    the user's own that keeps no state.
+    """Records what produced part of the outputs.
 
-    Crops of one frame may have been looked at by several nodes: then there is an entry for each.
-    *offload* is None where the node that has the camera did it itself.
+    There is one entry per inference operator and per stateless custom operator. If several nodes
+    processed the crops of one frame, each has an entry. *offload* is None if the camera's node did
+    the work.
     """
 
     operator: str
@@ -76,7 +79,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
 class StageTimes(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the nanoseconds that a frame spent in each stage, summed over its inference operators.
 
-    *wire*: on the way to other nodes and back.
+    *wire* is the transfer time to peers and back.
     """
 
     queue: Nanoseconds = 0
@@ -88,13 +91,15 @@ class StageTimes(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes one frame that passed the selectors of one application, and how it ended.
+    """Describes the outcome of one frame that passed an application's selectors.
 
-    *outputs* maps the application's names to ``to_json()`` of :mod:`edgesdk.values`; None when
-    *state* is ``dropped`` or ``failed``. *id* is filled from the other fields: it is the same at
-    every delivery of the record, so that a receiver can drop the second one. *rung*: 0 where it is
-    as exact as can be; where there was no time for that, the number of the rung of the camera's
-    ladder, and *accuracy* the share that it finds, as measured, of what rung 0 does.
+    Attributes:
+        outputs: The application's outputs by name, as ``to_json()`` of :mod:`edgesdk.values`. None
+            if *state* is ``dropped`` or ``failed``.
+        id: Derived from the other fields. It is the same in every delivery of the record, so
+            receivers can deduplicate.
+        rung: 0 at full accuracy. Under load, the rung of the camera's ladder that was used.
+        accuracy: The measured fraction of rung 0's detections that this rung finds.
     """
 
     schema: SchemaVersion = 1
@@ -123,11 +128,11 @@ class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FrameCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts frames of one camera for one application.
+    """Counts the frames of one camera for one application.
 
-    At the end ``captured = skipped_sample + held + passed`` and
-    ``passed = ok + late + dropped + failed``; while running, frames in flight are in ``passed``
-    only. *duplicate* counts second results of the same work, which went nowhere: part of no sum.
+    At the end of a run, ``captured = skipped_sample + held + passed`` and ``passed = ok + late +
+    dropped + failed``. During a run, frames in flight are counted in ``passed`` only. *duplicate*
+    counts discarded second results for the same work and is part of neither sum.
     """
 
     captured: Count = 0
@@ -142,15 +147,16 @@ class FrameCounts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LatencyMs(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the time from capture to result, milliseconds; None where no frame came to its end."""
+    """Holds the latency from capture to result in milliseconds; None if no frame has completed."""
 
     p50: Milliseconds | None = None
     p99: Milliseconds | None = None
 
 
 class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
-    """Says what one application made of one camera; *outputs* are the last ones, *rung* and
-    *accuracy* those of the last record."""
+    """Summarises one application on one camera. *outputs*, *rung* and *accuracy* are the most
+    recent ones.
+    """
 
     frames: FrameCounts
     dropped_by_reason: dict[str, Count] = {}
@@ -161,15 +167,21 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ApplicationSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Says what one application made of its cameras, by their names."""
+    """Summarises one application, by camera name."""
 
     cameras: dict[str, CameraFrames]
 
 
 class CameraSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a camera at the end; *uri* has no credentials, *fps* is what arrived a second,
-    *damaged* pictures were left out. *codec* names what decoded it too, where the user said what
-    may. *unrecorded* frames should have been recorded, and were not."""
+    """Describes a camera at the end of a run.
+
+    Attributes:
+        uri: The source URI without credentials.
+        fps: The frames received per second.
+        damaged: The number of damaged frames that were discarded.
+        codec: The video codec, and the decoder if the user configured decoders.
+        unrecorded: The number of frames that should have been recorded but were not.
+    """
 
     state: CameraState
     uri: str
@@ -184,7 +196,7 @@ class CameraSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OperatorTiming(msgspec.Struct, frozen=True, kw_only=True):
-    """Says how long an operator took, over *count* runs on all cameras."""
+    """Holds an operator's run time over *count* runs on all cameras."""
 
     p50_ms: Milliseconds
     p99_ms: Milliseconds
@@ -192,13 +204,17 @@ class OperatorTiming(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SinkStats(msgspec.Struct, frozen=True, kw_only=True):
-    """Says where a sink stands. Each record put is in exactly one of the first three.
+    """Holds a sink's delivery counters. Each record is counted in exactly one of the first three.
 
-    *pending* waits (in memory or in the outbox on disk), *discarded* was given up: the oldest when
-    the outbox was full, what the receiver refused for good, what could not be encoded. *undurable*
-    of the pending ones are in memory only, because the disk refuses them. *target* and
-    *last_error* are free of credentials. *writes_file*: the target is a file, and what has not
-    reached it when the process ends is lost.
+    Attributes:
+        pending: Records that wait in memory or in the outbox on disk.
+        discarded: Records that were dropped: the oldest ones when the outbox was full, and those
+            that the receiver rejected permanently or that could not be encoded.
+        undurable: Pending records that are in memory only, because the disk is not writable.
+        target: The destination, without credentials.
+        last_error: The most recent error, without credentials.
+        writes_file: Whether the target is a file. If so, records that have not reached it when the
+            process exits are lost.
     """
 
     name: str
@@ -215,11 +231,14 @@ class SinkStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Placed(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts where inferences were done, in requests: one frame, or up to eight crops of it.
+    """Counts inference requests by where they ran. A request is one frame or up to eight of its
+    crops.
 
-    *executed*: on this node, of them *received* for others, where a group of several frames is one.
-    *offloaded*: this node's, whose results came from others. *duplicates*: second results, of what
-    was given up elsewhere and done again.
+    Attributes:
+        executed: Requests that ran on this node.
+        received: Those of *executed* that came from peers. A group of several frames counts once.
+        offloaded: This node's requests whose results came from peers.
+        duplicates: Second results for work that was abandoned on a peer and retried.
     """
 
     executed: Count = 0
@@ -229,10 +248,9 @@ class Placed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EmulatedTimes(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes an emulated accelerator: batches it ran, and by how much they ended after their
-    instant.
+    """Describes an emulated accelerator: the batches it ran, and how late they completed.
 
-    Where *overshoot_p99_ms* is beyond 5, times measured with it mean nothing.
+    If *overshoot_p99_ms* exceeds 5, timings measured with it are invalid.
     """
 
     name: str
@@ -242,7 +260,7 @@ class EmulatedTimes(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``run --json`` prints."""
+    """Describes the output of ``run --json``."""
 
     schema: SchemaVersion = 1
     command: Literal["run", "agent"] = "run"
@@ -258,10 +276,10 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DemoHalf(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts frames of all cameras that passed in one half of a demo: with the cluster, or without.
+    """Counts the passed frames of all cameras in one half of a demo, with or without the cluster.
 
-    *elsewhere* of those that are ok or late were computed by another node than their camera's;
-    *goodput* is ok / passed, *by_camera* likewise.
+    *elsewhere* counts the ok and late frames that a peer processed. *goodput* is ok / passed, and
+    *by_camera* is the goodput of each camera.
     """
 
     passed: Count = 0
@@ -275,8 +293,9 @@ class DemoHalf(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DemoNode(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a node of the demo: groups of its own camera kept and offloaded, groups of peers
-    received; *deaths* says how its process ended while the demo ran."""
+    """Describes a demo node: its own groups, run locally or offloaded, and the groups received from
+    peers. *deaths* lists how its process exited during the demo.
+    """
 
     kept: Count = 0
     offloaded: Count = 0
@@ -287,11 +306,14 @@ class DemoNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DemoSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what ``demo --json`` prints: the counts of all nodes, and where it left its files.
+    """Describes the output of ``demo --json``: the counters of all nodes and the location of its
+    files.
 
-    *people* are those on the picture; *accelerators* says whether they were emulated. *accounted*
-    is true if each frame that passed came to one end, and no result came twice. *overshoot_ms*: by
-    how much this machine was late for the emulated accelerators (p99 of the worst node).
+    Attributes:
+        people: The people in the image.
+        accelerators: Whether the accelerators were emulated.
+        accounted: True if every passed frame had exactly one outcome and no result arrived twice.
+        overshoot_ms: How late this machine completed emulated batches (p99 of the worst node).
     """
 
     schema: SchemaVersion = 1
@@ -316,8 +338,8 @@ class DemoSummary(msgspec.Struct, frozen=True, kw_only=True):
 class Check(msgspec.Struct, frozen=True):
     """Describes the result of one check of ``edgesdk doctor``.
 
-    *next_step* is empty where nothing needs to be done. *area* is what the check belongs to, and
-    *cause* why a connection failed, where a command tells them.
+    *next_step* is empty if no action is needed. *area* is the check's category and *cause* the
+    reason that a connection failed; not every command sets them.
     """
 
     name: str
@@ -337,7 +359,7 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ErrorDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes what any command prints with ``--json`` when it fails."""
+    """Describes the output of a command that fails with ``--json``."""
 
     schema: SchemaVersion = 1
     error: ErrorBody
@@ -347,11 +369,11 @@ _ENCODER = msgspec.json.Encoder()
 
 
 def encode(document: Any) -> bytes:
-    """Encodes *document* (a struct of this module, or what JSON can say) as one JSON text, no
+    """Encodes *document* (a struct of this module, or JSON-compatible data) as JSON without a
     newline.
 
-    Thread-safe. A float that JSON cannot say (NaN, infinity) becomes ``null``. Raises TypeError
-    for a value that has no JSON form, such as a numpy array.
+    Thread-safe. NaN and infinity become ``null``. Raises TypeError for a value that has no JSON
+    form, such as a numpy array.
     """
     return _ENCODER.encode(document)
 
@@ -362,7 +384,7 @@ def encode_line(document: Any) -> bytes:
 
 
 def print_line(document: Any) -> None:
-    """Prints *document* on standard output, as :func:`encode_line` has it."""
+    """Writes *document* to standard output, encoded by :func:`encode_line`."""
     sys.stdout.buffer.write(encode_line(document))
     sys.stdout.flush()
 
@@ -370,9 +392,10 @@ def print_line(document: Any) -> None:
 def map_pictures(
     outputs: Mapping[str, Any], replace: Callable[[str, dict[str, Any]], dict[str, Any] | None]
 ) -> dict[str, Any]:
-    """Returns *outputs* with what *replace* makes of each picture's document; None leaves it out.
+    """Returns *outputs* with each image document replaced by the result of *replace*, or removed if
+    that is None.
 
-    It is called with the picture's name: the output's, or that of a measurement's field.
+    *replace* also receives the image's name: the output's name, or the field name in a measurement.
     """
     found: dict[str, Any] = {}
     for name, value in outputs.items():
@@ -388,7 +411,9 @@ def map_pictures(
 
 
 def is_picture(value: object) -> bool:
-    """Says whether *value* is the document of a :class:`~edgesdk.values.Picture`, with its JPEG."""
+    """Returns whether *value* is the document of a :class:`~edgesdk.values.Picture`,
+    with its JPEG.
+    """
     if not isinstance(value, dict) or value.get("type") != "picture":
         return False
     return isinstance(value.get("jpeg"), bytes)  # a script may call anything a picture
@@ -419,7 +444,7 @@ def _record_id(app: str, camera: str, incarnation: int, sequence: int, utc_ns: i
 
 
 def error_document(error: BaseException) -> ErrorDocument:
-    """Makes the document that ``--json`` prints for *error*; credentials are hidden."""
+    """Builds the document that ``--json`` prints for *error*, with credentials redacted."""
     exit_code = error.exit_code if isinstance(error, EdgeError) else 1
     message = redact(str(error)) or type(error).__name__
     return ErrorDocument(

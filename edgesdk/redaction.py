@@ -1,10 +1,9 @@
-"""Takes URLs apart, and credentials out of whatever is shown: logs, errors, results, counters,
-process titles.
+"""Parses URLs, and redacts credentials from logs, errors, results, counters and process titles.
 
-:func:`split_url` is the one place that says where a URL's credentials end. :func:`redact` is for
-free text that may contain URLs (a library's error message, a GStreamer pipeline, a header), and
-:func:`redact_url` for a text that is one URL. Both err towards hiding: where they cannot tell a
-password from a path, the path is hidden too.
+:func:`split_url` is the only place that decides where a URL's credentials end. Use :func:`redact`
+for free text that may contain URLs (a library's error message, a GStreamer pipeline, a header), and
+:func:`redact_url` for a single URL. Both are conservative: if a password cannot be distinguished
+from a path, the path is redacted too.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ def split_url(url: str) -> SplitResult:
         wrong = "its host or port is invalid" if _PLAIN_URL.match(url) else _NO_CLEAR_END
         raise ValueError(wrong) from None
     if not host:
-        raise ValueError("it names no host" if _PLAIN_URL.match(url) else _NO_CLEAR_END)
+        raise ValueError("it has no host" if _PLAIN_URL.match(url) else _NO_CLEAR_END)
     before, at, _ = url.partition("://")[2].rpartition("@")
     behind_host = at and len(before) >= len(parts.netloc)
     if behind_host and set(":#@") & set(before) and not _is_address(host):

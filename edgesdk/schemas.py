@@ -1,6 +1,6 @@
-"""Makes the JSON Schemas (draft 2020-12) of six documents from the types in the code.
+"""Generates the JSON Schemas (draft 2020-12) of six documents from their Python types.
 
-``python -m edgesdk.schemas docs/schemas`` writes them, one file a document.
+``python -m edgesdk.schemas docs/schemas`` writes one file per document.
 """
 
 from __future__ import annotations
@@ -151,8 +151,9 @@ def _make_portable(part: Any) -> None:
 
 def _output() -> dict[str, Any]:
     return {
-        "description": "A value by its type; a measurement's type is its kind (count, line_count, "
-        "window ...) and its keys are its fields; a custom operator's is whatever it returns.",
+        "description": "An output value, tagged by type. A measurement's type is its kind (count, "
+        "line_count, window ...) and its keys are its fields. A custom operator's value is "
+        "its return value.",
         "allOf": [
             {
                 "if": {"properties": {"type": {"const": name}}, "required": ["type"]},

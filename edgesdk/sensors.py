@@ -1,4 +1,4 @@
-"""Reads how warm a board is, and what it draws, as the kernel tells in sysfs."""
+"""Reads a board's temperature and power draw from sysfs."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Defines what a running node shows of itself: its counters at one moment, and live pictures on
-demand.
+"""Defines a running node's status: a snapshot of its counters, and live previews on demand.
 
-The runtime fills these types and implements :class:`NodeView`; the web surface and the live table
-read them. Nothing here knows of either.
+The runtime fills these types and implements :class:`NodeView`. The web UI and the live table read
+them. This module depends on neither side.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ LATENCY_BOUNDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),
     *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
-"""Upper bounds in seconds, of latencies of frames and of operators."""
+"""Histogram bucket bounds in seconds, for frame and operator latencies."""
 
 
 class HistogramView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a histogram at one moment.
+    """Holds a snapshot of a histogram.
 
-    *counts* has one entry for each of *bounds* (values <= bound that exceed the one before) and a
-    last one for what exceeds them all; *sum* is in the unit of *bounds*.
+    *counts* has one non-cumulative entry per upper bound in *bounds*, and a last entry for values
+    above all bounds. *sum* is in the unit of *bounds*.
     """
 
     bounds: Sequence[float]
@@ -38,7 +37,9 @@ class HistogramView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CameraView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a camera now. *uri* is free of credentials; *reason* says why it is not streaming."""
+    """Holds a camera's status. *uri* has no credentials; *reason* explains why it is
+    not streaming.
+    """
 
     state: CameraState
     uri: str
@@ -61,14 +62,14 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a device that inferences run on; *lost*: why it gets no work, empty while it does."""
+    """Holds an inference device's status. *lost* explains why it is out of service, or is empty."""
 
     lost: str = ""
     executed: int = 0
 
 
 class OperatorView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a planned operator; *seconds*: of its runs."""
+    """Holds a planned operator's status; *seconds* describes its run times."""
 
     kind: str
     id: str
@@ -76,12 +77,17 @@ class OperatorView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BoxView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a machine that detects for other programs, as it describes itself.
+    """Holds the self-reported status of a node in a detector pool.
 
-    *devices*: its accelerators and processors by name; *emulated*: they only imitate one's times.
-    *load*: the part of the last seconds in which they worked, 0 to 1. *detections*: pictures so
-    far, *per_second*: of the last ten seconds. *possible*: pictures a second at most, by model.
-    *loading*: models that are being loaded. *away*: why it does not answer; empty while it does.
+    Attributes:
+        devices: The names of its accelerators and CPUs.
+        emulated: Whether the devices only emulate an accelerator's timing.
+        load: The devices' utilisation over the last few seconds, from 0 to 1.
+        detections: The number of images processed.
+        per_second: The throughput over the last ten seconds.
+        possible: The capacity in images per second, by model.
+        loading: The models that are being loaded.
+        away: Why the node does not respond; empty if it does.
     """
 
     name: str
@@ -96,10 +102,11 @@ class BoxView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClientView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a program that asks for detections, such as one detector of Frigate's.
+    """Holds the status of a client of the detector pool, such as one Frigate detector.
 
-    Each request is in one of *answered* (*elsewhere*: by another box) and *nothing*, by reason (see
-    :class:`PoolView`); *per_second* counts the answers of the last ten seconds.
+    Each request is counted in either *answered* or *nothing* (empty responses by reason, see
+    :class:`PoolView`). *elsewhere* counts the responses that a peer computed. *per_second* is the
+    response rate over the last ten seconds.
     """
 
     name: str
@@ -111,17 +118,24 @@ class ClientView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows the boxes that detect for other programs, and how well these are served.
+    """Holds the status of a detector pool and its clients.
 
-    *boxes* begin with this one. *model*: the one that is asked for most now. *per_second*: answers
-    of the last ten seconds, of *possible* ones. *in_time*: the share of the last minute's requests
-    that got an answer; None without any. *lost_per_second*: those of the last ten seconds that got
-    none. *nothing*: how many were answered with nothing since the start, by reason: ``busy`` (no
-    box had time), ``loading`` (the model is not ready), ``failed`` (it broke, see the log), ``no
-    model`` (none was sent yet), ``malformed`` (the request cannot be read). *one_more*: pictures a
-    second that one more box would bring, by the devices of the boxes that are here; empty while
-    there are enough. *blind*: why nothing can be detected now; empty while something can.
-    *unheard*: why Home Assistant is told nothing of this; empty while it is, or need not be.
+    Attributes:
+        boxes: The pool's nodes, this node first.
+        model: The most requested model at present.
+        per_second: The response rate over the last ten seconds.
+        possible: The capacity in responses per second.
+        in_time: The fraction of the last minute's requests that got a result; None without
+            requests.
+        lost_per_second: The rate of empty responses over the last ten seconds.
+        nothing: Empty responses since the start, by reason: ``busy`` (no node had capacity),
+            ``loading`` (the model is not ready), ``failed`` (see the log), ``no model`` (none was
+            sent yet), ``malformed`` (the request is invalid).
+        one_more: The images per second that another node would add, by the device types in the
+            pool; empty while capacity is sufficient.
+        blind: Why detection is unavailable; empty while it works.
+        unheard: Why the status cannot be published to Home Assistant; empty if it is published or
+            not configured.
     """
 
     boxes: tuple[BoxView, ...] = ()
@@ -138,8 +152,9 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes the answer of ``/pool``: the boxes that detect for other programs, as *node* knows
-    them; None where it knows of none."""
+    """Describes the response of ``/pool``: the detector pool as known to *node*, or None if there
+    is none.
+    """
 
     schema: Literal[1] = 1
     node: str
@@ -147,13 +162,16 @@ class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """Shows a node at one moment.
+    """Holds a node's status at one moment.
 
-    *ready* is true once every session is warm; *not_ready* says what is missing. *latency* is
-    capture to result in seconds, by ``(application, camera)``. *queues* maps a queue's name to the
-    entries waiting in it; *inferences* a card's name to the frames and crops it ran on. *placed*
-    counts requests by where they were done. *pool* is there where this node detects for other
-    programs.
+    Attributes:
+        ready: True once every session is warmed up.
+        not_ready: What the node is still waiting for.
+        latency: Seconds from capture to result, by ``(application, camera)``.
+        queues: The number of waiting entries, by queue name.
+        inferences: The number of frames and crops processed, by model card name.
+        placed: Request counts by where they ran.
+        pool: The detector pool's status, if this node serves one.
     """
 
     name: str
@@ -176,9 +194,10 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class PreviewShape:
-    """Describes a line or zone of an application: *points* (x, y) in [0, 1] of the frame.
+    """Describes a line or zone of an application: *points* are (x, y) in [0, 1] of the frame.
 
-    outputs: ``"application.output"`` of those that are measured by it; none if it is a gate's.
+    *outputs* lists the outputs that use it, as ``"application.output"``. It is empty for a gate's
+    zone.
     """
 
     is_line: bool
@@ -188,12 +207,15 @@ class PreviewShape:
 
 @dataclass(frozen=True, eq=False)
 class PreviewFrame:
-    """Holds a frame and what was found last.
+    """Holds a frame and the most recent results.
 
-    pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``, never written by the reader, who drops it
-    soon: it may hold a slot of the ring. detections: by ``"application.output"``. measurements:
-    ``to_json()`` of the other outputs, by the same names. shapes: the applications' lines and
-    zones. regions: where detectors looked, labelled by kind.
+    Attributes:
+        pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``. Do not write to it, and drop it soon:
+            it may hold a ring slot.
+        detections: By ``"application.output"``.
+        measurements: ``to_json()`` of the other outputs, with the same keys.
+        shapes: The applications' lines and zones.
+        regions: The regions that detectors processed, labelled by kind.
     """
 
     incarnation: int
@@ -207,12 +229,14 @@ class PreviewFrame:
 
 
 class Preview(Protocol):
-    """Shows one camera to somebody; until :meth:`close` the runtime keeps its newest result."""
+    """Is a live preview of one camera. The runtime retains the newest result until
+    :meth:`close`.
+    """
 
     def latest(self) -> PreviewFrame | None:
-        """Returns the newest frame with the newest results, or None before the first.
+        """Returns the newest frame with the newest results, or None before the first frame.
 
-        The same object until there is something new. Never blocks.
+        Never blocks, and returns the same object until there is an update.
         """
 
     def close(self) -> None:
@@ -220,42 +244,42 @@ class Preview(Protocol):
 
 
 class PastView(Protocol):
-    """Defines what the web surface asks of the past. Any thread; answers take up to seconds.
+    """Defines the history interface of the web UI. Thread-safe; calls may take seconds.
 
-    Times are UTC in nanoseconds; what is returned is JSON's. UsageError has words for whoever
-    asked.
+    Times are UTC in nanoseconds, and return values are JSON-compatible. A UsageError's message is
+    suitable for the user.
     """
 
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
-        """Returns when there is video of each camera, and how much was found, step by step."""
+        """Returns each camera's recorded periods, and its detection counts per time step."""
         ...
 
     def picture(self, camera: str, utc_ns: int) -> bytes | None:
-        """Returns the picture nearest to *utc_ns* as a JPEG; None where none is kept."""
+        """Returns the frame nearest to *utc_ns* as a JPEG, or None if there is no recording."""
         ...
 
     def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
-        """Returns what each operator gave for the picture nearest to *utc_ns*."""
+        """Returns each operator's output for the frame nearest to *utc_ns*."""
         ...
 
     def judge(self, said: bytes) -> None:
-        """Keeps what a person says of a detection, as JSON."""
+        """Stores a user's annotation of a detection, given as JSON."""
         ...
 
     def export(self) -> bytes:
-        """Returns all that people said, with its pictures, as a ZIP archive of COCO's form."""
+        """Returns all annotations and their images as a ZIP archive in COCO format."""
         ...
 
     def query(self, sql: str) -> Mapping[str, Any]:
-        """Returns ``columns`` and ``rows``, the answer to one SELECT over results."""
+        """Runs one SELECT over stored results and returns ``columns`` and ``rows``."""
         ...
 
 
 class NodeView(Protocol):
-    """Defines what the web surface asks a node; every method may be called from any thread."""
+    """Defines the node interface of the web UI. Every method may be called from any thread."""
 
     def snapshot(self) -> NodeSnapshot:
-        """Returns the counters now: takes well under a millisecond and waits for nothing slow."""
+        """Returns the current counters, in well under a millisecond and without slow waits."""
 
     def preview(self, camera: str) -> Preview:
-        """Starts to look at *camera*; raises KeyError where there is none of that name."""
+        """Opens a live preview of *camera*. Raises KeyError for an unknown camera."""

@@ -1,8 +1,9 @@
-"""Defines what operators hand to each other: detections, labels, embeddings, counts.
+"""Defines the values that operators exchange: detections, classifications, embeddings and
+measurements.
 
-Values are immutable by convention: an operator that changes something returns a new one. Arrays
-are C-contiguous numpy arrays. Boxes are ``x1, y1, x2, y2``: float32 pixels of the original frame,
-whatever crop, zone or model input they were found in.
+Values are immutable by convention: an operator returns a new value instead of changing one. Arrays
+are C-contiguous numpy arrays. Boxes are ``x1, y1, x2, y2`` in float32 pixels of the original frame,
+regardless of crops, zones and the model's input size.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
 
 
 def plain(value: Any) -> JsonValue:
-    """Converts numpy's numbers and arrays, and pictures, in *value* to what JSON has."""
+    """Converts numpy scalars, arrays and images in *value* to JSON-compatible types."""
     if isinstance(value, (np.generic, np.ndarray)):
         return value.tolist()
     if isinstance(value, Picture):
@@ -46,11 +47,15 @@ def plain(value: Any) -> JsonValue:
 
 @dataclass(frozen=True, eq=False)
 class Detections:
-    """Things found in one frame, *n* rows.
+    """Holds the *n* objects detected in one frame, one per row.
 
-    boxes: float32 ``[n, 4]``; scores: float32 ``[n]`` in [0, 1]; label_ids: int32 ``[n]``, the
-    model's own numbers; labels: *n* names; track_ids: int64 ``[n]``, or None before a tracker.
-    attributes: further columns by name, each of length *n* (a classifier's or speed's findings).
+    Attributes:
+        boxes: float32 ``[n, 4]``: ``x1, y1, x2, y2`` in pixels of the original frame.
+        scores: float32 ``[n]`` in [0, 1].
+        label_ids: int32 ``[n]``, the model's class ids.
+        labels: *n* class names.
+        track_ids: int64 ``[n]``, or None before tracking.
+        attributes: Further columns of length *n* by name, such as a classification or a speed.
     """
 
     boxes: NDArray[np.float32]
@@ -62,14 +67,14 @@ class Detections:
 
     @classmethod
     def empty(cls) -> Detections:
-        """Makes detections of no rows, without track ids."""
+        """Returns detections with no rows and no track ids."""
         return cls(np.zeros((0, 4), np.float32), np.zeros(0, np.float32), np.zeros(0, np.int32), ())
 
     def __len__(self) -> int:
         return len(self.scores)
 
     def select(self, rows: NDArray[Any] | Sequence[bool] | Sequence[int]) -> Detections:
-        """Returns the rows that a boolean mask or an index array names, in its order."""
+        """Returns the rows selected by a boolean mask or an index array, in that order."""
         found = np.asarray(rows) if len(rows) else np.zeros(0, np.intp)
         index = np.flatnonzero(found) if found.dtype == np.bool_ else found
         return replace(
@@ -83,7 +88,7 @@ class Detections:
         )
 
     def with_attribute(self, name: str, column: tuple[JsonValue, ...]) -> Detections:
-        """Returns a copy with one more column; *column* has one entry a row."""
+        """Returns a copy with an additional column; *column* has one entry per row."""
         if len(column) != len(self):
             raise ValueError(f"attribute {name!r} has {len(column)} entries for {len(self)} rows")
         return replace(self, attributes={**self.attributes, name: column})
@@ -106,7 +111,7 @@ class Detections:
 
     @classmethod
     def from_supervision(cls, other: Any) -> Detections:
-        """Converts from ``supervision.Detections``; what that lacks gets a default."""
+        """Converts from ``supervision.Detections``, with defaults for missing fields."""
         n = len(other.xyxy)
         ids = np.zeros(n) if other.class_id is None else other.class_id
         names = other.data.get("class_name", [str(int(i)) for i in ids])
@@ -126,7 +131,7 @@ class Detections:
         )
 
     def to_json(self) -> JsonValue:
-        """Returns ``{"type": "detections", "items": [...]}``, an item a row."""
+        """Returns ``{"type": "detections", "items": [...]}``, with one item per row."""
         rows = []
         for i in range(len(self)):
             row: dict[str, JsonValue] = {
@@ -142,7 +147,7 @@ class Detections:
 
 
 def _column(values: tuple[JsonValue, ...]) -> NDArray[Any]:
-    """An object array of one entry a row, whatever the entries are (lists stay lists)."""
+    """Returns an object array with one entry per row; entries that are lists stay lists."""
     column = np.empty(len(values), dtype=object)
     for i, value in enumerate(values):
         column[i] = value
@@ -151,11 +156,14 @@ def _column(values: tuple[JsonValue, ...]) -> NDArray[Any]:
 
 @dataclass(frozen=True, eq=False)
 class Classification:
-    """Holds what a classifier says of one image, best class first.
+    """Holds a classifier's result for one image, highest score first.
 
-    label_ids: the model's numbers of the classes. labels: their names. scores: in [0, 1], one each.
-    heads: where a classifier answers several questions at once, such as type and colour, each
-    answer by the head's name; the other fields are then those of the first.
+    Attributes:
+        label_ids: The model's class ids.
+        labels: The class names.
+        scores: One score in [0, 1] per class.
+        heads: For a classifier with several heads, such as type and colour, each head's result by
+            name. The other fields then repeat the first head.
     """
 
     label_ids: tuple[int, ...]
@@ -164,8 +172,9 @@ class Classification:
     heads: Mapping[str, Classification] = field(default_factory=dict)
 
     def to_json(self) -> JsonValue:
-        """Returns ``{"type": "classification", "items": [...]}``, best first; of several heads also
-        ``"heads": {"colour": [...]}``."""
+        """Returns ``{"type": "classification", "items": [...]}``, highest score first. With several
+        heads it also has ``"heads": {"colour": [...]}``.
+        """
         found: dict[str, JsonValue] = {"type": "classification", "items": self._items()}
         if self.heads:
             found["heads"] = {name: head._items() for name, head in self.heads.items()}
@@ -180,9 +189,10 @@ class Classification:
 
 @dataclass(frozen=True, eq=False)
 class Embedding:
-    """Holds what an embedding model makes of one image.
+    """Holds the embedding of one image.
 
-    vector: float32 ``[d]``, of length 1 unless the card says ``normalise = false``.
+    Attributes:
+        vector: float32 ``[d]``, with unit length unless the card sets ``normalise = false``.
     """
 
     vector: NDArray[np.float32]
@@ -194,11 +204,13 @@ class Embedding:
 
 @dataclass(frozen=True, eq=False)
 class RawOutputs:
-    """Holds a model's outputs as they are, of a card whose task is ``raw``.
+    """Holds the undecoded outputs of a model whose task is ``raw``.
 
-    arrays: by the output's name in the file, with the model's own dtype; of shape ``[1, ...]``
-    where the model has a batch. geometry: where the picture lies in its frame, for models that go
-    on from here; see :class:`~edgesdk.models.preprocess.Geometry`.
+    Attributes:
+        arrays: By output name in the model file, in the model's dtype. The shape is ``[1, ...]`` if
+            the model has a batch dimension.
+        geometry: The position of the input image in its frame, for downstream models (see
+            :class:`~edgesdk.models.preprocess.Geometry`).
     """
 
     arrays: Mapping[str, NDArray[Any]]
@@ -230,9 +242,12 @@ class Measurement:
 
 @dataclass(frozen=True, eq=False)
 class Picture:
-    """Holds a picture that an operator made: an output by itself, or a field of a measurement.
+    """Holds an image that an operator produced, as an output or as a field of a measurement.
 
-    jpeg: the file's bytes. width, height: pixels.
+    Attributes:
+        jpeg: The JPEG file's bytes.
+        width: The width in pixels.
+        height: The height in pixels.
     """
 
     jpeg: bytes
@@ -248,17 +263,19 @@ class Picture:
         pixels = image.astype(np.uint8) * 255 if image.dtype == np.bool_ else image
         if pixels.dtype != np.uint8 or pixels.ndim not in (2, 3) or not pixels.size:
             raise ValueError(
-                f"an array of {image.dtype} and shape {image.shape} is no picture: expected uint8 "
-                "or bool, [height, width, 3] or [height, width]"
+                f"an array of {image.dtype} and shape {image.shape} is not an image: expected "
+                "uint8 or bool, [height, width, 3] or [height, width]"
             )
         done, data = cv2.imencode(".jpg", pixels, (cv2.IMWRITE_JPEG_QUALITY, quality))
         if not done:
-            raise ValueError(f"a picture of shape {image.shape} cannot be a JPEG")
+            raise ValueError(f"an image of shape {image.shape} cannot be encoded as JPEG")
         return cls(data.tobytes(), pixels.shape[1], pixels.shape[0])
 
     def to_json(self) -> JsonValue:
-        """Returns ``{"type": "picture", "width": ..., "height": ..., "jpeg": ...}``, the last as
-        bytes, which JSON writes as base64; a file of results has ``file`` instead."""
+        """Returns ``{"type": "picture", "width": ..., "height": ..., "jpeg": ...}``.
+
+        ``jpeg`` is bytes, which JSON encodes as base64. A results file has ``file`` instead.
+        """
         return {
             "type": "picture",
             "width": self.width,

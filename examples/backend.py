@@ -1,8 +1,8 @@
-"""A backend of your own: the runtime is OpenCV's DNN module, which reads ONNX.
+"""A custom backend that runs ONNX models with OpenCV's DNN module.
 
 edgesdk run examples/backend.py:colours --camera street=VIDEO --out results.jsonl
 
-In a package, name it under [project.entry-points."edgesdk.backends"] instead of registering it:
+In a package, list it under [project.entry-points."edgesdk.backends"] instead of registering it. See
 docs/backends.md.
 """
 
@@ -46,7 +46,7 @@ class OpenCvSession(CheckedSession):
     def __init__(self, net, artifact):
         self._net = net
         self._names = net.getUnconnectedOutLayersNames()
-        # OpenCV does not say what a model takes, its card does
+        # OpenCV does not report a model's inputs, so use the card's
         shapes = artifact.model.inputs
         found = self._run({name: np.zeros(shape, np.float32) for name, shape in shapes.items()}, 1)
         super().__init__(
@@ -63,7 +63,7 @@ class OpenCvSession(CheckedSession):
             )
         )
 
-    def _run(self, inputs, batch):  # checked inputs by name; gives new arrays by name
+    def _run(self, inputs, batch):  # receives validated inputs by name; returns new arrays by name
         for name, array in inputs.items():
             self._net.setInput(array, name)
         return {

@@ -1,4 +1,4 @@
-"""edgesdk inside a Python program: results come to a function of yours.
+"""Embeds edgesdk in a Python program and receives results in a callback.
 
 python examples/embedding.py VIDEO
 """
@@ -27,7 +27,10 @@ def main(video: str) -> None:
     with Node([people], {"street": f"file:{video}"}, on_result=on_result) as node:
         node.wait(10)
     frames = node.summary().applications["people"].cameras["street"].frames
-    print(f"{frames.ok} of {frames.captured} frames looked at, at most {max(seen)} people in one")
+    print(
+        f"{frames.ok} of {frames.captured} frames processed, at most {max(seen)} people in one "
+        "frame"
+    )
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Makes an embedder for identify() of a vision model: from Hugging Face by name, or of a folder.
+"""Exports a vision model, from Hugging Face or a local folder, as an embedder for identify().
 
-pip install torch transformers timm            # for this alone; a node needs none of them
+pip install torch transformers timm            # for the export only; nodes do not need them
 python examples/export_embedder.py facebook/dinov2-small dinov2
 edgesdk models add dinov2/embedder.toml        # then: tracks.identify("embedder")
 """
@@ -14,7 +14,7 @@ import torch
 from transformers import AutoImageProcessor, AutoModel
 
 HEIGHT, WIDTH = 224, 112
-LONGEST = 4096  # numbers in an embedding that nodes tell each other
+LONGEST = 4096  # the size limit for embeddings that nodes exchange
 CARD = """schema = 1
 name = "embedder"
 task = "embed"
@@ -35,13 +35,13 @@ class Bands(torch.nn.Module):
     def __init__(self, model: Any) -> None:
         super().__init__()
         self.model = getattr(model, "vision_model", model)  # of CLIP and SigLIP, without the text
-        # Vision transformers of one size have to be told that this picture is of another.
+        # Fixed-size vision transformers need a flag to accept another image size.
         sized = "interpolate_pos_encoding" in signature(self.model.forward).parameters
         self.options = {"interpolate_pos_encoding": True} if sized else {}
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
         found = self.model(pixel_values=image, **self.options).last_hidden_state
-        if found.ndim == 3:  # a transformer's: tokens, of which the last ones are the picture's
+        if found.ndim == 3:  # transformer tokens; the last ones are the image patches
             side = self.model.config.patch_size
             rows, columns = HEIGHT // side, WIDTH // side
             found = found[:, -rows * columns :].transpose(1, 2).unflatten(2, (rows, columns))

@@ -1,10 +1,10 @@
-"""The same person on several cameras, told by the colours of their clothes.
+"""Re-identifies people across cameras by the colours of their clothes.
 
 edgesdk run examples/identify.py:visitors --camera left=VIDEO --camera right=VIDEO --out r.jsonl
 edgesdk query "SELECT * FROM sightings" --results r.jsonl
 
-Colours tell a few people apart, in the same light. A model that was trained to tell people apart
-does better: identify("MODEL").
+Colours distinguish only a few people, under the same lighting. A trained re-identification model is
+more accurate: identify("MODEL").
 """
 
 import cv2

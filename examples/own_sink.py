@@ -1,9 +1,9 @@
-"""A sink of one's own: results in a SQLite database.
+"""A custom sink that writes results to a SQLite database.
 
     edgesdk run own_sink.py:people --camera street=file:street.mp4 --duration 20
 
-Any function of one record is a sink. It is called on a thread of its own, records wait for it in a
-bounded outbox, and one that raises gets the same record again.
+Any function that takes one record is a sink. It runs on a dedicated thread, and records wait for it
+in a bounded outbox. If it raises an exception, the same record is delivered again.
 """
 
 import sqlite3

@@ -1,4 +1,4 @@
-"""Two applications on one camera: the detector they share runs once a frame.
+"""Two applications on one camera: their shared detector runs once per frame.
 
 Tiles are shared in any case; regions="auto" is shared only behind equal samples and gates.
 

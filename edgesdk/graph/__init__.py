@@ -1,9 +1,8 @@
-"""Declares applications as graphs over symbolic cameras, and compiles them to plans.
+"""Declares applications as graphs over symbolic cameras, and compiles them to execution plans.
 
-:mod:`~edgesdk.graph.streams` is what users write in, :mod:`~edgesdk.graph.application` and
-:mod:`~edgesdk.graph.custom` the decorators, :mod:`~edgesdk.graph.compiler` makes a
-:class:`ExecutionPlan` of them, and :mod:`~edgesdk.graph.operators` is what its operators do to a
-frame.
+:mod:`~edgesdk.graph.streams` has the stream methods. :mod:`~edgesdk.graph.application` and
+:mod:`~edgesdk.graph.custom` have the decorators. :mod:`~edgesdk.graph.compiler` builds an
+:class:`ExecutionPlan`, and :mod:`~edgesdk.graph.operators` implements the built-in operators.
 """
 
 from edgesdk.graph.application import Application, BuiltApplication, app, load_application

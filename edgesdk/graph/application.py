@@ -1,4 +1,4 @@
-"""Defines applications: ``@edge.app`` on a function over a symbolic camera."""
+"""Defines ``@edge.app`` and loads applications from files and modules."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class DeclaredOutput:
 
 @dataclass(frozen=True, eq=False)
 class BuiltApplication:
-    """Holds the graph that one call of an application's function made, for one camera."""
+    """Holds the graph that an application's function built for one camera."""
 
     application: Application[Any]
     camera: str
@@ -51,12 +51,16 @@ class BuiltApplication:
 
 
 class Application(Generic[Returned]):
-    """Combines a function over a camera with a deadline, a weight, and the cameras it wants.
+    """Combines a graph-building function with a deadline, a weight and a camera selection.
 
-    name: what results call it. deadline_ns: from capture to result. weight: its share of a busy
-    node, relative to others. cameras: names or patterns (``"door-*"``); None is any. exact: in a
-    cluster, only results with the bytes that this node's own session would give. accuracy: where
-    there is no time for all, it can live with this share of what its best configuration finds.
+    Attributes:
+        name: The application's name in results.
+        deadline_ns: The time allowed from capture to result.
+        weight: Its share of an overloaded node, relative to other applications.
+        cameras: Camera names or patterns (``"door-*"``). None matches every camera.
+        exact: In a cluster, accept only results that are byte-identical to local ones.
+        accuracy: The minimum fraction of the best configuration's detections that must still be
+            found when the application degrades under load.
     """
 
     def __init__(
@@ -88,14 +92,14 @@ class Application(Generic[Returned]):
         return f"<application {self.name} at {self.place}>"
 
     def wants(self, camera: str) -> bool:
-        """Returns whether the application wants the camera of this name."""
+        """Returns whether the application runs on the camera with this name."""
         return self.cameras is None or any(fnmatch.fnmatchcase(camera, c) for c in self.cameras)
 
     def at_rate(self, fps: float) -> Application[Returned]:
-        """Returns the same application over *fps* frames a second.
+        """Returns a copy of the application that processes *fps* frames per second.
 
-        The fastest of its samples gets this rate and the others keep their ratio to it; where it
-        takes no samples, it is given one in so many frames of the camera.
+        Its fastest ``sample()`` gets this rate and the others keep their ratio to it. If it has no
+        ``sample()``, the camera is sampled before the application receives it.
         """
         rate = check.number("at_rate", "fps", fps, low=0, high=1000, above=True)
         other = copy(self)
@@ -103,13 +107,13 @@ class Application(Generic[Returned]):
         return other
 
     def renamed(self, name: str) -> Application[Returned]:
-        """Returns the same application, which results call *name*."""
+        """Returns a copy of the application that is called *name* in results."""
         other = copy(self)
         other.name = other.__name__ = name
         return other
 
     def __call__(self, camera: Camera) -> Returned:
-        """Returns the application's streams over *camera*, for use within another application."""
+        """Returns the application's streams for *camera*, for use inside another application."""
         if not isinstance(camera, Frames):
             raise mistake(self.name, f"was called with {camera!r:.60}; expected a camera")
         build = camera._node.build
@@ -123,9 +127,11 @@ class Application(Generic[Returned]):
             build.entered.pop()
 
     def build(self, camera: str = "camera") -> BuiltApplication:
-        """Calls the function once, with a symbolic camera.
+        """Builds the graph by calling the function once with a symbolic camera.
 
-        :raises GraphError: names operator, parameter, value and the line of the user's code.
+        Raises:
+            GraphError: The graph is invalid. The message names the operator, the parameter, the
+                value and the line in the user's code.
         """
         built = self._build(camera)
         if self.rate is None:
@@ -168,7 +174,7 @@ class Application(Generic[Returned]):
             raise mistake(self.name, f"returns {returned!r:.60}; {expected}", self.place)
         for name in returned:
             if not isinstance(name, str) or not name:
-                text = f"output name {name!r}: expected a string that is not empty"
+                text = f"output name {name!r}: expected a non-empty string"
                 raise mistake(self.name, text, self.place)
         return dict(returned)
 
@@ -177,8 +183,8 @@ class Application(Generic[Returned]):
             wrong = f"expected a stream, got {stream!r:.60}"
         elif stream._node.build is not build:
             wrong = (
-                f"a stream of {stream._node.build}, made at {stream._node.place}, cannot be used "
-                f"in {build}; build it from this camera"
+                f"a stream of {stream._node.build}, created at {stream._node.place}, cannot be "
+                f"used in {build}; build it from this camera"
             )
         elif isinstance(stream, Frames):
             wrong = (
@@ -205,14 +211,20 @@ def app(
 
 
 def app(*args: Any, **kwargs: Any) -> Any:
-    """Makes an application of a function over a symbolic camera.
+    """Turns a function that takes a camera and returns streams into an application.
 
-    deadline: from capture to result, ``"500ms"``, ``"1s"`` or a number of seconds (1 s). weight:
-    its share of a busy node (1.0). cameras: names or patterns of the cameras it wants (any). name:
-    what results call it (the function's name). exact: where frames are offloaded, they travel raw
-    and only to peers that run the same variant on the same runtime (False: compressed, to any peer
-    with the model). accuracy: where not all frames can have a result in time, it may be less exact,
-    as long as it finds this share of what the best configuration finds (1: never less exact).
+    Use it as ``@edge.app`` or with these keyword arguments:
+
+    - ``deadline``: the time allowed from capture to result, as ``"500ms"``, ``"1s"`` or a number of
+      seconds. Default: 1 s.
+    - ``weight``: the application's share of an overloaded node. Default: 1.0.
+    - ``cameras``: names or patterns of the cameras to run on. Default: all cameras.
+    - ``name``: the name in results. Default: the function's name.
+    - ``exact``: send offloaded frames uncompressed, and only to peers that run the same model
+      variant on the same runtime. Default: False, which sends compressed frames to any peer that
+      has the model.
+    - ``accuracy``: allow graceful degradation under load, as long as the application finds this
+      fraction of the best configuration's detections. Default: 1, no degradation.
     """
     if len(args) == 1 and not kwargs and isinstance(args[0], FunctionType):
         return _make(args[0])
@@ -257,7 +269,7 @@ def _make(
     function: Callable[[Camera], Any], *, name: str | None = None, **options: Any
 ) -> Application[Any]:
     if not isinstance(function, FunctionType):
-        raise mistake("app", f"expected a function over a camera, not {function!r:.60}")
+        raise mistake("app", f"expected a function that takes a camera, not {function!r:.60}")
     code = function.__code__
     place = Place(code.co_filename, code.co_firstlineno)
     called = name or function.__name__
@@ -283,13 +295,16 @@ _TEXT = "__edgesdk_text__"
 
 
 def load_application(address: str) -> Application[Any]:
-    """Loads the application at *address*. NAME may be left out if a file has one application only.
+    """Loads the application at *address*: ``FILE.py:NAME`` or ``package.module:NAME``.
 
-    The file is run as a module of its own, with its directory on the import path, as Python does
-    with a script. It is run again where its text has changed since. ``FILE.py:script`` is an OpenCV
-    script: it is not run here, but in a sandbox, for each camera.
+    NAME is optional if the file has only one application. The file runs as a separate module with
+    its directory on the import path, like a Python script, and runs again if its text has changed.
+    ``FILE.py:script`` is an OpenCV script, which is not imported: it runs in a sandbox for each
+    camera.
 
-    :raises GraphError: no such file or name, or running it failed; in one line, with the place.
+    Raises:
+        GraphError: The file or name does not exist, or running the file failed. The message is one
+            line and includes the location.
     """
     where, _, name = address.rpartition(":") if ":" in address else (address, "", "")
     if not where:
@@ -320,10 +335,10 @@ def load_application(address: str) -> Application[Any]:
 
 
 def program_folder(file: Path) -> Path | None:
-    """Returns the folder of *file* if all in it is one program, else None: only the file is then.
+    """Returns the folder of *file* if the whole folder is one program, otherwise None.
 
-    It is where the file is ``__main__.py``, by Python's convention, and where the folder is named
-    by a SHA-256, as those are that a program was unpacked to.
+    That is the case if the file is ``__main__.py``, or if the folder is named by a SHA-256, as
+    unpacked programs are.
     """
     own = file.name == "__main__.py" or re.fullmatch("[0-9a-f]{64}", file.parent.name)
     return file.parent if own else None
@@ -349,7 +364,7 @@ def _is_script(file: str) -> bool:
 
 def _which(where: str, found: dict[str, Application[Any]]) -> str:
     if not found:
-        return "it has no applications; write @edge.app above a function over a camera"
+        return "it has no applications; write @edge.app above a function that takes a camera"
     return "name one of its applications: " + ", ".join(f"{where}:{name}" for name in found)
 
 
@@ -358,7 +373,7 @@ def _run_file(file: str) -> ModuleType:
     if os.path.isdir(path):
         raise GraphError(f"{file}: is a directory; expected FILE.py:NAME")
     if not os.path.exists(path):
-        raise GraphError(f"{file}: no such file (looked in {os.getcwd()})")
+        raise GraphError(f"{file}: no such file (searched in {os.getcwd()})")
     name = "edgesdk_app_" + hashlib.sha256(path.encode()).hexdigest()[:12]
     known = sys.modules.get(name)
     text = _digest(file, path)
@@ -388,8 +403,9 @@ _folders: set[str] = set()
 
 
 def _look_first_in(directory: str) -> None:
-    """Puts *directory* first in the import path, and forgets modules of other applications' folders
-    that have the name of one of its own: two programs may both have a ``tools.py``."""
+    """Puts *directory* first on the import path and unloads other applications' modules with
+    conflicting names: two programs may both have a ``tools.py``.
+    """
     if directory in sys.path:
         sys.path.remove(directory)
     sys.path.insert(0, directory)
@@ -404,7 +420,7 @@ def _look_first_in(directory: str) -> None:
 
 
 class _AsItIs(SourceFileLoader):
-    """Runs the text that is there: bytecode of a text written in the same second is another's."""
+    """Bypasses the bytecode cache, which is stale if a file is rewritten within one second."""
 
     def get_code(self, fullname: str) -> CodeType:
         code: CodeType = self.source_to_code(self.get_data(self.path), self.path)

@@ -1,7 +1,8 @@
-"""Compiles applications to a plan: resolves models, checks classes, merges equal operators.
+"""Compiles applications to an execution plan: resolves models, checks classes and merges equal
+operators.
 
-Equal operators have equal ids. Ids hold no camera, no file and no place: the key of a result is
-(camera, source incarnation, sequence, id). They are the same in every process and on every machine.
+Equal operators have equal ids. An id contains no camera, file or source location, so it is the same
+in every process and on every machine. A result's key is (camera, source incarnation, sequence, id).
 """
 
 from __future__ import annotations
@@ -36,12 +37,14 @@ def operator_id(
     inputs: Sequence[str] = (),
     selectors: Sequence[str] = (),
 ) -> str:
-    """Returns the id of what an operator computes, as 64 hex digits.
+    """Returns the content address of an operator's computation, as 64 hex digits.
 
-    version: of the implementation; for a user's operator with its source's digest. model: the
-    card's digest. inputs: ids of the value inputs, in order. selectors: ids of what decides which
-    frames it sees, in any order; given for stateful operators and selectors only, since what a
-    stateless one says of a frame does not depend on which other frames it saw.
+    *version* is the implementation's version; for a custom operator it includes the source digest.
+    *model* is the card's digest. *inputs* are the ids of the value inputs, in order.
+
+    *selectors* are the ids of the selectors that decide which frames the operator receives, in any
+    order. Pass them only for stateful operators and selectors: a stateless operator's output does
+    not depend on which other frames it processed.
     """
     said = ["edgesdk.operator/1", name, version, parameters, model, preprocessing]
     return _digest([*said, list(inputs), sorted(selectors)])
@@ -58,11 +61,11 @@ def execution_id(
     decoder: str | None = None,
     codec: str | None = None,
 ) -> str:
-    """Returns the id of what produced a result's bytes, as 64 hex digits: the key of caches and
-    provenance.
+    """Returns the id of the execution that produced a result's bytes, as 64 hex digits.
 
-    operator: its :func:`operator_id`. decoder: what decoded the frame (``"h264 libavcodec 61.3"``);
-    codec: what carried it between nodes, None where it came from the node's own ring.
+    Caches and provenance use it as their key. *operator* is the :func:`operator_id`. *decoder* is
+    the frame's video decoder (``"h264 libavcodec 61.3"``). *codec* is the wire codec between nodes,
+    or None if the frame came from the local ring.
     """
     ran = [variant_sha256, backend, backend_version, device, precision, decoder, codec]
     return _digest(["edgesdk.execution/1", operator, *ran])
@@ -76,14 +79,16 @@ def compile_applications(
     resolve: Callable[[str], Card],
     since: Mapping[tuple[str, str], int] = MappingProxyType({}),
 ) -> ExecutionPlan:
-    """Compiles (application, camera name) pairs to one plan, in which equal operators are one.
+    """Compiles (application, camera name) pairs to one plan in which equal operators are merged.
 
-    resolve: from a model reference to its card; raises ModelError where there is none. since: by
-    names of application and camera, when that pair was begun, 0 where it does not say: operators
-    with state are one only where they were begun together.
+    *resolve* maps a model reference to its card and raises ModelError if there is none. *since*
+    maps (application name, camera name) to the time that pair was started, by default 0. Stateful
+    operators are merged only if they were started together.
 
-    :raises GraphError: an application is wrong: operator, parameter, and ``file:line``.
-    :raises UnknownModel: a GraphError and ModelNotFound in one.
+    Raises:
+        GraphError: An application is invalid. The message names the operator, the parameter and
+            ``file:line``.
+        UnknownModel: A model does not exist. This is both a GraphError and a ModelNotFound.
     """
     compiler = _Compiler(resolve, since)
     for application, camera in applications:
@@ -161,7 +166,8 @@ class _Compiler:
         if card.task != task:
             raise mistake(
                 node.kind,
-                f"model {card.name!r} is made to {card.task}, not to {task}",
+                f"model {card.name!r} has the task {card.task}, but this operator needs the task "
+                f"{task}",
                 node.place,
             )
         return card
@@ -173,7 +179,7 @@ def _name_of(node: GraphNode, outputs: Mapping[str, Any]) -> str | None:
 
 @dataclass
 class _Adding:
-    """Adds one application on one camera to the plan, in which equal nodes are one operator."""
+    """Adds one application on one camera to the plan, merging equal nodes into one operator."""
 
     compiler: _Compiler
     application: str
@@ -198,9 +204,9 @@ class _Adding:
         return self.found[id(wanted)]
 
     def selection_of(self, nodes: Sequence[GraphNode]) -> frozenset[int]:
-        """Returns the selectors that must all pass, without those that another of them implies.
+        """Returns the selectors that must all pass, omitting those implied by another.
 
-        Two samples that were written apart are one by now, so that what follows has one id.
+        Equal samples are already merged at this point, so their consumers get one id.
         """
         found = {self.index_of(node) for node in nodes}
         implied: set[int] = set()
@@ -213,20 +219,20 @@ class _Adding:
         return frozenset(found - implied)
 
     def _merge(self, node: GraphNode) -> int:
-        """Returns the operator equal to *node*, made if no application has brought it yet."""
+        """Returns the operator equal to *node*, creating it if the plan has none yet."""
         card = self.compiler.card_of(node) if node.model is not None else None
         if node.kind == "filter":
             self._check_classes(node)
         inputs = tuple(self.found[id(n)] for n in node.inputs)
         if card is not None and card.backbone is not None:
             if "regions" in node.params:
-                text = f"model {card.name!r} runs on a backbone's outputs; leave out regions="
+                text = f"model {card.name!r} runs on a backbone's outputs; remove regions="
                 raise mistake(node.kind, text, node.place)
             inputs = (self._add_backbone(node, card.backbone, inputs),)
         return self._add(node, card, inputs, self.selection_of(node.selectors))
 
     def _add_backbone(self, head: GraphNode, card: Card, inputs: tuple[int, ...]) -> int:
-        """Returns the operator whose outputs *head* takes: the one that ``infer`` would give."""
+        """Returns the backbone operator of *head*, which is the one that ``infer`` would create."""
         if card.backbone is not None:
             inputs = (self._add_backbone(head, card.backbone, inputs),)
         params = {name: head.params[name] for name in ("pad",) if name in head.params}

@@ -1,4 +1,4 @@
-"""Defines users' own operators: ``@edge.operator(version=1)``."""
+"""Defines custom operators: ``@edge.operator(version=1)``."""
 
 from __future__ import annotations
 
@@ -58,11 +58,11 @@ _TAKES: dict[object, tuple[str, ...]] = {
 
 
 class Operator(Generic[V, W]):
-    """Wraps a user's function, or class with a ``step``, for ``stream.apply``.
+    """Wraps a custom function, or a class with a ``step`` method, for ``stream.apply``.
 
-    It is called once a frame with the values of its streams, in order; with ``info``, if it has a
-    parameter of that name (a :class:`~edgesdk.graph.FrameInfo`); and with the parameters given to
-    ``apply``, by name (a class is given them when it is made, once a stream).
+    It is called once per frame with the values of its streams, in order. If it has a parameter
+    named ``info``, that receives a :class:`~edgesdk.graph.FrameInfo`. The parameters given to
+    ``apply`` are passed by name; a class receives them in its constructor, once per stream.
     """
 
     def __init__(
@@ -103,8 +103,8 @@ class Operator(Generic[V, W]):
         except NotHashable as error:
             raise mistake(
                 self.name,
-                f"its code depends on {error}, from the function around it, and so cannot be told "
-                "from another's; pass it to apply as a parameter",
+                f"its code captures {error} from the enclosing function, so its operator id would "
+                "be ambiguous; pass it to apply as a parameter",
                 self.place,
             ) from None
 
@@ -125,7 +125,7 @@ class Operator(Generic[V, W]):
 
     @cached_property
     def _stepped(self) -> list[inspect.Parameter]:
-        """Returns the parameters of a step, without self and the state."""
+        """Returns the parameters of a step, excluding self and the state."""
         found = list(inspect.signature(self._step).parameters.values())
         return found[1:] if self.stateful else found
 
@@ -144,7 +144,7 @@ class Operator(Generic[V, W]):
         before = [p.name for p in self._stepped[: len(values)]]
         if "info" in before:
             raise mistake(
-                self.name, "write the parameter 'info' after the streams' values", self.place
+                self.name, "declare the parameter 'info' after the stream parameters", self.place
             )
         several = any(p.kind is p.VAR_POSITIONAL for p in self._stepped)
         if len(values) < len(streams) and not several:
@@ -186,13 +186,13 @@ class Operator(Generic[V, W]):
             )
 
     def gives(self, first: str) -> str:
-        """Returns the kind of stream that the operator makes of a first stream of kind *first*."""
+        """Returns the kind of the output stream, given the kind of the *first* input stream."""
         found = _GIVES.get(self._hints.get("return"), "value")
         return "tracks" if found == "detections" and first == "tracks" else found
 
     @property
     def announced(self) -> type[Any] | None:
-        """Returns the class of value in the return annotation, if edgesdk knows it."""
+        """Returns the value class in the return annotation, if it is one of edgesdk's."""
         hint = self._hints.get("return")
         return hint if isinstance(hint, type) and hint in _GIVES else None
 
@@ -204,7 +204,9 @@ class Operator(Generic[V, W]):
     def start(
         self, params: Mapping[str, Any]
     ) -> tuple[Callable[[Sequence[Any], FrameInfo], Any], Any]:
-        """Starts the operator for one stream: returns a callable, and what holds its state."""
+        """Starts the operator for one stream; returns a callable and the object that holds its
+        state.
+        """
         if isinstance(self.function, FunctionType):
             keeper = self.state() if self.stateful and self.state else None
             step: Any = partial(self.function, *([keeper] if self.stateful else []))
@@ -218,10 +220,10 @@ class Operator(Generic[V, W]):
 
 
 class CustomStep:
-    """Calls the user's function, or the ``step`` of the user's object.
+    """Calls a custom operator's function or ``step`` method.
 
-    :raises GraphError: the operator raised, or gave a value of another kind than it announced;
-        names the operator and the line of its file.
+    Raises GraphError, with the operator and its source line, if the operator raises an exception or
+    returns a type that differs from its annotation.
     """
 
     def __init__(self, operator: Operator[Any, Any], params: Mapping[str, Any]) -> None:
@@ -265,7 +267,9 @@ class CustomStep:
         raise TypeError("it has no export_state(), and its state is not a dict")
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        """Goes on from what :meth:`export_state` gave on another node; times in it are its own."""
+        """Restores the state that :meth:`export_state` returned on another node. Times in it are
+        not converted.
+        """
         if callable(getattr(self._keeper, "import_state", None)):
             self._keeper.import_state(state)
         elif isinstance(self._keeper, dict) and isinstance(state, dict):
@@ -300,43 +304,52 @@ def operator(
     stateful: bool = False,
     state: Callable[[], Any] | None = None,
 ) -> Any:
-    """Makes an operator of a function, or of a class.
+    """Turns a function or a class into an operator for ``stream.apply``.
 
-    Stateless::
+    A stateless operator must depend on its arguments only: applications share it, and in a cluster
+    it may run on any node that has the same operator.
 
-        @edge.operator(version=1)
-        def left_half(detections: edge.Detections, info: edge.FrameInfo) -> edge.Detections:
-            return detections.select(detections.boxes[:, 2] < info.width / 2)
+    ```python
+    @edge.operator(version=1)
+    def left_half(detections: edge.Detections, info: edge.FrameInfo) -> edge.Detections:
+        return detections.select(detections.boxes[:, 2] < info.width / 2)
+    ```
 
-    Stateful, as a class that is made once a stream (its ``__init__`` takes the parameters), or as
-    a function whose first parameter is the state that *state* makes::
+    A stateful operator is either a class, which is instantiated once per stream with the
+    parameters, or a function whose first parameter is the state that *state* creates.
 
-        @edge.operator(version=1, stateful=True)
-        class Busiest:
-            def __init__(self) -> None:
-                self.most = 0
+    ```python
+    @edge.operator(version=1, stateful=True)
+    class Busiest:
+        def __init__(self) -> None:
+            self.most = 0
 
-            def step(self, detections: edge.Detections) -> edge.Measurement:
-                self.most = max(self.most, len(detections))
-                return edge.Measurement("busiest", {"most": self.most})
+        def step(self, detections: edge.Detections) -> edge.Measurement:
+            self.most = max(self.most, len(detections))
+            return edge.Measurement("busiest", {"most": self.most})
 
-        @edge.operator(version=1, state=dict)
-        def seen(state: dict, tracks: edge.Detections) -> edge.Measurement: ...
+    @edge.operator(version=1, state=dict)
+    def seen(state: dict, tracks: edge.Detections) -> edge.Measurement: ...
+    ```
 
-    When a stream moves to another node its state goes with it if it is data: a dict of what JSON
-    has, or what the class (or the state's) ``export_state()`` gives and ``import_state(state)``
-    takes.
+    When a stream migrates to another node, its state moves with it if the state is a
+    JSON-compatible dict, or if the class (or the state object) implements ``export_state()`` and
+    ``import_state(state)``.
 
-    version: raise it when something changes that the source does not show, such as a library. A
-    stateless operator must depend on its arguments alone: it is shared, and in a cluster it may run
-    on any node that has the same operator.
+    Args:
+        version: Increase it when behaviour changes without a change to the source, for example
+            after a library upgrade.
+        stateful: Whether the operator keeps state between frames.
+        state: Creates the initial state of a stateful function.
     """
     if function is not None:
         name = getattr(function, "__name__", repr(function))
-        raise mistake("operator", f"write @edge.operator(version=1) above {name}, with brackets")
+        raise mistake("operator", f"write @edge.operator(version=1) above {name}, with parentheses")
     number = int(check.number("operator", "version", version, low=1, high=2**31, whole=True))
     if state is not None and not callable(state):
-        raise check.wrong("operator", "state", state, "what makes a state, such as dict")
+        raise check.wrong(
+            "operator", "state", state, "a function that creates the initial state, such as dict"
+        )
 
     def decorate(subject: Any) -> Operator[Any, Any]:
         if isinstance(subject, type):
@@ -350,7 +363,8 @@ def operator(
         if stateful and state is None:
             raise mistake(
                 subject.__name__,
-                "a stateful function needs state=, what makes its state, such as state=dict",
+                "a stateful function needs state=, a function that creates its initial state, "
+                "such as state=dict",
             )
         return Operator(subject, version=number, stateful=state is not None, state=state)
 
@@ -386,18 +400,18 @@ _MOST_PIECES = 1000
 
 
 class NotHashable(Exception):
-    """Reports that a function depends on something that cannot be hashed: its name and type."""
+    """Reports a dependency of a function that cannot be hashed, by name and type."""
 
 
 def source_digest(subject: FunctionType | type[Any]) -> str:
-    """Returns the SHA-256, hex, of the source of *subject* and of what it names in its own module.
+    """Returns the hex SHA-256 of the source of *subject* and its dependencies in the same module.
 
-    That is: functions and classes of the same module that it uses, directly or not, module
-    constants (numbers, texts, tuples of them), and the variables it closes over. Other modules are
-    not followed: the operator's version stands for them. The same text gives the same digest in
-    every process and on every machine.
+    The dependencies are the functions and classes that it uses, directly or indirectly, module
+    constants (numbers, strings and tuples of them) and closure variables. Other modules are not
+    followed; the operator's version covers them. The same source has the same digest in every
+    process and on every machine.
 
-    :raises NotHashable: it closes over something that is not plain data or a function.
+    Raises NotHashable if a closure variable is neither plain data nor a function.
     """
     pieces: dict[str, Any] = {}
     _collect(subject, subject.__module__, pieces)

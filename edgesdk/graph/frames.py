@@ -1,4 +1,4 @@
-"""Defines what an operator gets of a frame: its times and size, and a view of its pixels."""
+"""Defines the frame metadata and the pixel view that operators receive."""
 
 from __future__ import annotations
 
@@ -13,12 +13,18 @@ Colour = Literal["BGR", "RGB", "GRAY"]
 
 @dataclass(frozen=True, slots=True)
 class FrameInfo:
-    """Identifies a frame. *sequence* rises by one a frame: a jump means lost frames.
+    """Identifies a frame. Times are integer nanoseconds.
 
-    incarnation: counts the source's connections; times: integers of nanoseconds, CLOCK_MONOTONIC of
-    the capturing node and UTC since 1970; width, height: pixels; frame_rate: 0 where unknown.
-    origin_ns: from where sampling and windows count: a recording's first frame, so that each run
-    over it sees the same; 0, the clock itself, for what is live.
+    Attributes:
+        incarnation: Counts the source's connections.
+        sequence: Increases by one per frame. A jump indicates lost frames.
+        capture_mono_ns: The capture time on the capturing node's CLOCK_MONOTONIC.
+        capture_utc_ns: The capture time in UTC since 1970.
+        width: The frame width in pixels.
+        height: The frame height in pixels.
+        frame_rate: The source's frames per second, or 0 if unknown.
+        origin_ns: The time from which sampling and windows count. For a recording it is the first
+            frame, so that runs are reproducible. For a live source it is 0.
     """
 
     sequence: int
@@ -33,12 +39,14 @@ class FrameInfo:
 
 @dataclass(frozen=True, eq=False)
 class FrameView:
-    """Gives access to a frame, or a part of it.
+    """Provides access to a frame or a region of it.
 
-    image: uint8 ``[height, width, 3]`` in the order that *colour* says, or ``[height, width]`` for
-    GRAY; always in the coordinates of the whole frame, read-only, on loan for one step: copy what
-    is to outlive it. box: the part to look at, ``x1, y1, x2, y2`` in pixels; None is all of it.
-    Outside *box* the image may hold anything.
+    Attributes:
+        image: uint8 ``[height, width, 3]`` in the channel order of *colour*, or ``[height, width]``
+            for GRAY, always in whole-frame coordinates. It is read-only and valid for one step
+            only: copy any data that you need later.
+        box: The region to process, ``x1, y1, x2, y2`` in pixels. None is the whole frame. Pixels
+            outside it are undefined.
     """
 
     image: NDArray[np.uint8]

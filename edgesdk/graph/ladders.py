@@ -1,4 +1,6 @@
-"""Knows the less exact ways to do an inference: makes them for a test, and adds them to a plan."""
+"""Builds cheaper, less accurate variants of an inference, for measurement and as a
+plan's ladder.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +136,7 @@ def add_ladders(
                 try:
                     other = with_model(plan, operator.index, resolve(rung.model))
                 except ModelError as error:
-                    log.warning("the ladder of %s lacks a rung: %s", operator.camera, error)
+                    log.warning("the ladder of %s omits a rung: %s", operator.camera, error)
                     continue
                 same = (p.index for p in operators[len(plan.operators) :] if p.id == other.id)
                 at = next(same, len(operators))
@@ -188,7 +190,7 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
         if not outputs:
             raise mistake(
                 application.name,
-                "detects nothing in whole frames: it has no ladder",
+                "runs no detector on whole frames, so it has no ladder",
                 application.place,
             )
         return outputs

@@ -1,8 +1,8 @@
-"""Checks of what a user wrote between an operator's brackets; values come back canonical.
+"""Validates operator parameters and converts them to canonical form.
 
-Each check returns the value in the one form that enters ids (so that ``1`` and ``1.0``, ``"1s"``
-and ``1`` are the same parameter) or raises GraphError with operator, parameter, value, expectation
-and place.
+Each check returns the form that is hashed into operator ids, so that ``1`` and ``1.0``, or ``"1s"``
+and ``1``, are the same parameter. Otherwise it raises GraphError with the operator, parameter,
+value, expected value and source location.
 """
 
 from __future__ import annotations
@@ -89,9 +89,7 @@ def seconds(
     return found
 
 
-def text(
-    operator: str, parameter: str, value: object, expected: str = "a string that is not empty"
-) -> str:
+def text(operator: str, parameter: str, value: object, expected: str = "a non-empty string") -> str:
     if not isinstance(value, str) or not value.strip():
         raise wrong(operator, parameter, value, expected)
     return value.strip()
@@ -175,7 +173,7 @@ def canonical(operator: str, parameter: str, value: object) -> Any:
         return int(value)
     if is_number(value):
         return canonical(operator, parameter, float(value))
-    expected = "plain data (numbers, texts, lists, dicts), which enters the operator's id"
+    expected = "plain data (numbers, strings, lists, dicts), which becomes part of the operator id"
     raise wrong(operator, parameter, value, expected)
 
 
@@ -201,7 +199,7 @@ def check_call(
     unnamed = args[len(positional) :]
     if unnamed and not any(p.kind is p.VAR_POSITIONAL for p in signature.parameters.values()):
         raise GraphError(
-            f"{place}: {operator}({_shown(unnamed[0])}): parameters are given by name; {takes}"
+            f"{place}: {operator}({_shown(unnamed[0])}): pass parameters by name; {takes}"
         )
     try:
         return signature.bind(*args, **kwargs)

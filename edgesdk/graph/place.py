@@ -1,4 +1,4 @@
-"""Finds the line of the user's files that an error is about."""
+"""Finds the location in the user's code that an error refers to."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Defines a compiled graph: what the runtime runs.
+"""Defines the execution plan: the compiled graph that the runtime runs.
 
-An :class:`ExecutionPlan` is immutable, holds no state of any stream, and may be shared between
-threads. How a frame goes through it::
+An :class:`ExecutionPlan` is immutable, holds no stream state, and may be shared between threads. A
+frame passes through it like this::
 
     passed = set()
     for i in plan.selectors_of[camera]:           # in order
@@ -33,7 +33,7 @@ Verdict = Literal["passed", "skipped_sample", "held"]
 
 
 class Card(Protocol):
-    """Describes what a plan needs of a model card: :class:`edgesdk.models.ModelCard` has it."""
+    """Describes the part of :class:`edgesdk.models.ModelCard` that a plan needs."""
 
     @property
     def name(self) -> str: ...
@@ -45,11 +45,13 @@ class Card(Protocol):
     def labels(self) -> Mapping[int, str]: ...
     @property
     def backbone(self) -> Card | None:
-        """Returns the model whose outputs it takes instead of pictures, if there is one."""
+        """Returns the model whose outputs this one takes instead of images, if any."""
 
 
 class Step(Protocol):
-    """Runs an operator on one stream, and holds its state. Not thread-safe; frames in order."""
+    """Runs an operator on one stream and holds its state. Not thread-safe; frames must arrive in
+    order.
+    """
 
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Computes a frame's value from the inputs' values, in order, and the frame's FrameInfo."""
@@ -57,14 +59,19 @@ class Step(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class PlannedOperator:
-    """Describes one operator of a plan, merged from equal ones of all its applications.
+    """Describes one operator of a plan, merged from the equal operators of all its applications.
 
-    inputs: indices of those whose values it takes. selectors: indices of those that must all have
-    passed before a selector or stateful operator steps; stateless ones run where a consumer wants
-    them. gives: its value's type. params: plain data. origin: the applications' own lines. since:
-    when the state that its value rests on was begun (see :func:`compile_applications`). exact:
-    it is, or follows, the detector of exact applications; an operator with the same id may serve
-    the others.
+    Attributes:
+        inputs: The indices of the operators whose values it takes.
+        selectors: The indices of the selectors that must all pass before a selector or stateful
+            operator steps. Stateless operators run whenever a consumer needs them.
+        gives: The type of its value.
+        params: Its parameters, as plain data.
+        origin: Its source locations in the applications.
+        since: When the state that its value depends on was started (see
+            :func:`compile_applications`).
+        exact: Whether it is, or follows, the detector of exact applications. An operator with the
+            same id may serve the other applications.
     """
 
     index: int
@@ -85,7 +92,7 @@ class PlannedOperator:
 
     @property
     def key(self) -> tuple[str, int]:
-        """Identifies the operator on its camera, in later plans too: its id, and since when."""
+        """Identifies the operator on its camera, also in later plans, by its id and start time."""
         return self.id, self.since
 
     @property
@@ -95,24 +102,24 @@ class PlannedOperator:
 
     @property
     def is_private(self) -> bool:
-        """Returns whether its pictures stay on this node, and what it makes of them in memory."""
+        """Returns whether its images must stay on this node and its outputs in memory."""
         return self.kind == "appearance"
 
     @property
     def name(self) -> str:
-        """Returns the operator's kind, or the name of a user's operator."""
+        """Returns the operator's kind, or the name of a custom operator."""
         return self.kind if self.custom is None else self.custom.name
 
     @property
     def location(self) -> str:
-        """Returns the first place where the operator was written, ``people.py:9``."""
+        """Returns the operator's first source location, such as ``people.py:9``."""
         return str(self.places[0])
 
     def start(self) -> Step:
-        """Creates a new state for one stream. Sources and inferences have none: the runtime does
-        those.
+        """Creates the state for one stream. Sources and inferences have none: the runtime runs
+        them.
 
-        A selector's step gives a bool; all others give a value of the type *gives*.
+        A selector's step returns a bool. Every other step returns a value of the type *gives*.
         """
         from edgesdk.graph.operators import start
 
@@ -121,11 +128,10 @@ class PlannedOperator:
 
 @dataclass(frozen=True, eq=False)
 class PlannedSink:
-    """Describes a destination of an application's values. kind: jsonl, callback, mqtt, webhook,
-    with its params.
+    """Describes a destination for an application's values.
 
-    *operator*'s value, under the name *output*, makes up the ``outputs`` of its records, which are
-    those frames that passed *selectors*.
+    *kind* is jsonl, callback, mqtt or webhook. The sink receives a record for each frame that
+    passes *selectors*; its ``outputs`` hold the value of *operator* under the name *output*.
     """
 
     application: str
@@ -139,12 +145,16 @@ class PlannedSink:
 
 
 class PlannedRung(NamedTuple):
-    """Describes a way to do an inference: by *operator*, itself or one with another model, and for
-    the share *frames* of the frames.
+    """Describes one degradation level of an inference.
 
-    number: 0 is the best. accuracy: the share that it finds of what that finds. work_ns: what it
-    takes for a frame, those included that it leaves out. age_ns: a frame is left out only while the
-    last result is no older, as when the accuracy was measured.
+    Attributes:
+        number: The level; 0 is the most accurate.
+        operator: The inference to run: the original, or one with another model.
+        frames: The fraction of frames to process.
+        accuracy: The fraction of rung 0's detections that it finds.
+        work_ns: The mean cost per frame, including skipped frames.
+        age_ns: A frame is skipped only while the last result is at most this old, as it was when
+            the accuracy was measured.
     """
 
     number: int
@@ -157,9 +167,9 @@ class PlannedRung(NamedTuple):
 
 @dataclass(frozen=True)
 class PlannedLadder:
-    """Lists the ways to do an inference that its applications can live with, the best first.
+    """Lists the rungs of an inference that its applications accept, most accurate first.
 
-    weight: of those applications together.
+    *weight* is the combined weight of those applications.
     """
 
     rungs: tuple[PlannedRung, ...]
@@ -168,12 +178,15 @@ class PlannedLadder:
 
 @dataclass(frozen=True, eq=False)
 class ExecutionPlan:
-    """Holds applications compiled together, on one camera or several.
+    """Holds applications compiled together, for one or several cameras.
 
-    operators: in an order in which inputs and selectors come before what needs them; an operator
-    belongs to one camera. outputs: by (application, camera), the operator behind each named output.
-    selectors: likewise, what must pass before that output has a value. ladders: of inferences that
-    may be less exact, by index (see :func:`edgesdk.graph.ladders.add_ladders`).
+    Attributes:
+        operators: In topological order: inputs and selectors precede their consumers. Each operator
+            belongs to one camera.
+        outputs: The operator behind each named output, by (application, camera).
+        selectors: The selectors that must pass for each output to have a value, with the same keys.
+        ladders: The ladders of inferences that may degrade, by operator index (see
+            :func:`edgesdk.graph.ladders.add_ladders`).
     """
 
     operators: tuple[PlannedOperator, ...]
@@ -201,7 +214,7 @@ class ExecutionPlan:
 
     @property
     def shares_pixels(self) -> bool:
-        """Returns whether several operators, selectors aside, look at one camera's pictures."""
+        """Returns whether several operators, other than selectors, read one camera's pixels."""
         cameras = [
             one.camera
             for one in self.operators
@@ -230,9 +243,10 @@ class ExecutionPlan:
         }
 
     def verdict(self, application: str, camera: str, passed: AbstractSet[int]) -> Verdict:
-        """Returns what the selectors decided on a frame for *application*.
+        """Returns the selectors' decision on a frame for *application*.
 
-        ``held`` if a gate saw the frame and held it, ``skipped_sample`` if it never got that far.
+        It is ``held`` if a gate held the frame, and ``skipped_sample`` if the frame reached no
+        gate.
         """
         if self.outputs_of(application, camera, passed):
             return "passed"
@@ -248,11 +262,12 @@ class ExecutionPlan:
         return "skipped_sample"
 
     def wanted(self, camera: str, passed: AbstractSet[int]) -> tuple[int, ...]:
-        """Returns the operators to run on a frame of *camera*, in order; without sources and
+        """Returns the operators to run on a frame of *camera*, in order, excluding sources and
         selectors.
 
-        Those behind an output or sink whose selectors passed, and every stateful operator whose
-        own selectors passed: it must not miss a frame because a consumer of its does.
+        These are the operators behind each output or sink whose selectors passed, and every
+        stateful operator whose own selectors passed: it must not miss a frame just because a
+        consumer skips it.
         """
         key = (camera, frozenset(passed))
         found = self._wanted.get(key)

@@ -1,4 +1,4 @@
-"""Shows a plan to people: as text, as Mermaid, and as a JSON document."""
+"""Renders an execution plan as text, Mermaid or JSON."""
 
 from __future__ import annotations
 
@@ -118,8 +118,8 @@ def as_text(plan: ExecutionPlan) -> str:
     for (name, camera), outputs in plan.outputs.items():
         app = plan.applications[name]
         lines.append(
-            f"{name} on {camera}: deadline {format_duration(app.deadline_ns)}, "
-            f"weight {app.weight:g}, gives {', '.join(outputs)} ({app.place})"
+            f"{name} on {camera}: deadline {format_duration(app.deadline_ns)}, weight "
+            f"{app.weight:g}, outputs {', '.join(outputs)} ({app.place})"
         )
     for camera in plan.cameras:
         lines += ["", f"camera {camera}"]

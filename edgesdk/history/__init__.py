@@ -1,11 +1,12 @@
-"""Keeps what cameras saw and what models made of it, and answers questions about the past.
+"""Stores recordings, model outputs and results, and processes and queries them.
 
-An hour of a camera is a folder, ``HISTORY/door/2026-12-17/15`` (UTC), with the camera's own stream
-(:mod:`edgesdk.capture.recorder`), the values that models made (:mod:`~edgesdk.history.values`) and
-the results of applications (:mod:`~edgesdk.history.results`). There is no index beside the folders,
-so nothing can get out of step: to forget an hour is to delete it.
+Each hour of a camera is a folder, ``HISTORY/door/2026-12-17/15`` (UTC). It holds the camera's
+original stream (:mod:`edgesdk.capture.recorder`), model outputs (:mod:`~edgesdk.history.values`)
+and application results (:mod:`~edgesdk.history.results`). There is no separate index that could
+become inconsistent, so an hour is removed by deleting its files.
 
-:mod:`~edgesdk.history.ownership` says whose a camera's folder is, and
-:mod:`~edgesdk.history.hour_files` which files in it edgesdk wrote.
-:mod:`~edgesdk.history.retention` decides what :mod:`~edgesdk.history.housekeeping` deletes.
+:mod:`~edgesdk.history.ownership` records which node owns a camera's folder, and
+:mod:`~edgesdk.history.hour_files` identifies the files that edgesdk wrote.
+:mod:`~edgesdk.history.retention` selects the data that :mod:`~edgesdk.history.housekeeping`
+deletes.
 """

@@ -1,8 +1,8 @@
-"""Teaches a model the scene of a camera, from people's verdicts and from a better model.
+"""Adapts a model to a camera's scene, from user annotations and a teacher model.
 
-The teacher has time: it looks at enlarged parts of each picture too, and brightens dark ones. What
-it is sure of is taken as true, and what people say counts more. Only numbers are kept of the
-pictures.
+The teacher has no deadline, so it also processes enlarged parts of each frame and brightens dark
+frames. Its confident detections are used as labels; user annotations have a higher weight. Only
+numeric features are stored, no images.
 """
 
 from __future__ import annotations
@@ -74,7 +74,9 @@ def recorded_pictures(
     rows = archive.pictures(camera, *archive.bounds(camera, start_ns, end_ns))
     if not len(rows):
         known = ", ".join(archive.cameras()) or "none"
-        raise UsageError(f"no picture of {camera} is kept of that time; cameras there: {known}")
+        raise UsageError(
+            f"no frames of {camera} were recorded in that period; recorded cameras: {known}"
+        )
     said: dict[int, list[Verdict]] = {}
     for one in read_verdicts(archive.verdicts()):
         if one.camera == camera:
@@ -293,9 +295,9 @@ def examine(known: AdaptedModel, pictures: Sequence[LabelledPicture]) -> Adaptat
     if head is None or judged is None:
         said = np.concatenate([np.zeros(0), *(one.right for one in pictures)])
         raise UsageError(
-            f"{(said == 1).sum()} right and {(said == 0).sum()} wrong things in {len(pictures)} "
-            "pictures are too few to learn from; choose a longer or busier time (--from, "
-            "--pictures), or judge some on the node's page"
+            f"{(said == 1).sum()} correct and {(said == 0).sum()} false detections in "
+            f"{len(pictures)} frames are too few to train on; choose a longer or busier period "
+            "(--from, --pictures), or annotate some in the node's web UI"
         )
     head = msgspec.structs.replace(head, seen_ns=pictures[-1].utc_ns)
     if judged.better and judged.things >= _THINGS:

@@ -1,4 +1,4 @@
-"""Defines the base of the histories that a node can be given."""
+"""Defines the base class of a node's history."""
 
 from __future__ import annotations
 

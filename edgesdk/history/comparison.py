@@ -1,4 +1,4 @@
-"""Compares what two settings of an application said of the same frames."""
+"""Compares the outputs of two configurations of an application on the same frames."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def compare_results(file: Path, apps: tuple[str, str]) -> dict[str, CameraCompar
     return found
 
 
-_A_FRAME = " a frame"
+_A_FRAME = " per frame"
 
 
 def _numbers(outputs: Mapping[str, Any]) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Chooses an application's cameras by a question: ``where`` in ``[apps.NAME]``."""
+"""Selects an application's cameras with a query: ``where`` in ``[apps.NAME]``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Runs an application's graph over stored values, up to a moment: what each operator gave then."""
+"""Replays an application's graph over stored values to get each operator's output at a
+given time.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Works off a piece of another node's recorded video, with what live cameras leave of this one.
+"""Processes a segment of a peer's recorded video with this node's spare capacity.
 
-The piece comes with the numbers of its pictures and the address of an application that is on this
-node too: no code travels. Its graph runs as over a camera, as an *archive* application of the
-scheduler; what gates decided and what models gave goes back, and nothing stays here.
+The request has the video, its frame numbers and the address of an application that this node also
+has; no code is transferred. The graph runs as an *archive* application of the scheduler. Gate
+decisions and model outputs are returned, and nothing is stored on this node.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class FillServer:
         plan = compile_applications([(app, request.camera)], node.registry.resolve)
         missing = set(request.operators) - {planned.id for planned in plan.operators}
         if missing:
-            raise UsageError(f"{request.app} is another one on {node.name}")
+            raise UsageError(f"{request.app} is a different application on {node.name}")
         graph = StageGraph(plan, request.camera)
         if self._load(node, graph):
             return FillAnswer(busy=True)
@@ -186,7 +186,7 @@ class FillServer:
             dispatcher.stop(1.0)
             services.runner.stop()
             if dispatcher.failure is not None or feed.status.failed or not open_frames:
-                raise UsageError(f"{node.name} did not get through: {feed.status.reason}")
+                raise UsageError(f"{node.name} did not finish: {feed.status.reason}")
         return services.collected.answer(request, taken, open_frames[0])
 
     @staticmethod
@@ -232,7 +232,7 @@ def _unpack(request: FillRequest, folder: Path) -> Path:
     try:
         rows = np.frombuffer(request.rows, SELECTED_ROW)
     except ValueError:
-        raise WireError("malformed list of pictures") from None
+        raise WireError("malformed list of frames") from None
     for name in {(row["hour"].decode("ascii", "replace"), int(row["file_ms"])) for row in rows}:
         hour, file_ms = name
         data = request.files.get(f"{hour}/{file_ms}")
@@ -240,7 +240,7 @@ def _unpack(request: FillRequest, folder: Path) -> Path:
         if not re.fullmatch(r"[0-9]{4}-[0-9]{2}-[0-9]{2}/[0-9]{2}", hour):
             raise WireError(f"{hour!r} is not an hour such as 2026-12-17/15")
         if data is None:
-            raise WireError("the video of a picture is missing")
+            raise WireError("the video of a frame is missing")
         videos = folder / VIDEO_FOLDER / hour
         videos.mkdir(parents=True, exist_ok=True)
         (videos / video_name(file_ms)).write_bytes(data)

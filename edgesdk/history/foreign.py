@@ -1,7 +1,7 @@
-"""Reads the recordings of Frigate and MediaMTX as if this node had made them.
+"""Reads Frigate and MediaMTX recordings as if this node had recorded them.
 
-Their files stay where they are: an index of links and frames is made in this node's state, hour by
-hour as it is asked for, and what models make of the pictures is kept there.
+The files stay in place. An index of links and frames is built in this node's state directory, one
+hour at a time on demand, and model outputs are stored there.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def index_recordings(
             if not any(link.exists() for link in hour.folder.glob("*.mp4")):
                 shutil.rmtree(hour.folder)  # its recordings have been deleted
         if not wanted:
-            raise UsageError(f"{root}: no recording of that time is there")
+            raise UsageError(f"{root}: no recording exists for that period")
         for number, file in enumerate(wanted):
             progress("reading the recordings' index", number / len(wanted))
             with suppress(FileNotFoundError):  # deleted meanwhile

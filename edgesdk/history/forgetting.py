@@ -1,4 +1,4 @@
-"""Deletes all that a camera's folder holds of a time span: video, model outputs and results."""
+"""Deletes a camera's video, model outputs and results for a time span."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Lets other nodes work off recorded video, piece by piece, from its end towards where this one is.
+"""Offloads recorded video to peers in segments, working backwards from the end.
 
-What they give is stored as if this node had computed it: a run over the past that comes to it finds
-it there. Each piece is asked for until somebody has done it, and doubles are harmless: values have
-keys.
+Their values are stored as if this node had computed them, so the local run finds them when it gets
+there. Each segment is retried until a node has processed it. Duplicates are harmless because values
+are keyed.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Helpers:
             try:
                 answer = msgspec.convert(self._ask(node, self._request(piece)), FillAnswer)
             except (EdgeError, msgspec.ValidationError, OSError) as error:
-                log.info("a node does not help with the past: %s", error)
+                log.info("a peer cannot process recordings: %s", error)
                 failures += 1
                 self._return(piece)
                 continue
@@ -105,7 +105,7 @@ class Helpers:
             try:
                 self._store(answer)
             except (OSError, sqlite3.Error, HistoryError, IndexError) as error:
-                log.warning("history: what a node computed was not kept: %s", error)
+                log.warning("history: values computed by a peer were not stored: %s", error)
                 return
             failures = 0
             done = min(piece.end, piece.lead + answer.done)
@@ -146,7 +146,7 @@ class Helpers:
             path = self._folder / hour / video_name(file_ms)
             files[f"{hour}/{file_ms}"] = path.read_bytes()
         if sum(map(len, files.values())) > _MOST_BYTES:
-            raise HistoryError("a minute of its video is too much for one request")
+            raise HistoryError("one minute of its video exceeds the request size limit")
         whole = rows.copy()
         whole["decode"] = True
         request = FillRequest(

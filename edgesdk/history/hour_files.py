@@ -1,7 +1,7 @@
-"""Tells the files that edgesdk wrote in an hour's folder from all others.
+"""Distinguishes the files that edgesdk wrote in an hour's folder from all others.
 
-A name is no proof: cameras and NVRs use the same layout, and people put copies beside the
-originals. So each file is recognised by its content too, and a symbolic link never is ours.
+The name is not sufficient: cameras and NVRs use the same layout, and users put copies beside the
+originals. Each file is therefore also recognised by its content, and symbolic links never match.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Carries out retention on a history folder, and logs every deletion."""
+"""Applies retention to a history folder, and logs every deletion."""
 
 from __future__ import annotations
 
@@ -121,7 +121,9 @@ class Housekeeper:
         for name, mark in own.items():
             if mark.keep_ns and name in recorded and not self._is_recorded(mark):
                 period = format_period(mark.keep_ns)
-                self._tell(f"camera {name} is no longer recorded; its video is kept for {period}")
+                self._tell(
+                    f"camera {name} is no longer recorded; its video is retained for {period}"
+                )
         return own
 
     def _is_recorded(self, mark: FolderMark) -> bool:
@@ -162,7 +164,9 @@ class Housekeeper:
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
         if self.is_full():
-            self._tell(f"the disk stays fuller than {rule}, with no older video of this node on it")
+            self._tell(
+                f"free disk space is below {rule}, and this node has no older video to delete"
+            )
 
     def _closed_videos(self, hours: Sequence[Hour]) -> Iterator[tuple[int, int, str, Path]]:
         """Yields begin, end, camera and file of each video but the last of each hour, which may

@@ -1,6 +1,7 @@
-"""Does what a node owes its cameras in time that nobody else wants, in a process of its own.
+"""Runs a node's background work in a separate process, using idle CPU time.
 
-Heads on trial are decided on, and ladders are measured that are missing or are of another scene.
+It accepts or rejects score heads on trial, and measures ladders that are missing or were measured
+on a different scene.
 """
 
 from __future__ import annotations

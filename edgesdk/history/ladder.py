@@ -1,7 +1,7 @@
-"""Measures on a camera's own pictures what less exact ways to detect cost in accuracy, and save.
+"""Measures the accuracy and cost of cheaper detector settings on a camera's recordings.
 
-The application's own configuration is the reference, as in Chameleon (Jiang et al., SIGCOMM 2018):
-another way is as accurate as its F1 against what that finds.
+As in Chameleon (Jiang et al., SIGCOMM 2018), the application's configuration is the reference. A
+setting's accuracy is its F1 score against the reference's detections.
 """
 
 from __future__ import annotations
@@ -105,13 +105,13 @@ class LadderSearch:
                     return learnt
         every = Alternatives(self._registry, open_sessions(self._registry, self._config))
         with closing(every):
-            self._tell("looking for models that take less time", None)
+            self._tell("searching for faster models", None)
             return self._measured(every).ladders(self._camera, every.work_ms)
 
     def _measured(self, others: Others, one_in: int = 1) -> LadderMeasurement:
         with self._open_node(comparison(self._application, others, one_in)) as node:
             found = LadderMeasurement(node)
-            what = "them" if one_in == 1 else "what other cameras have taught"
+            what = "them" if one_in == 1 else "score heads from other cameras"
             node.start(self._tell)
             try:
                 while not node.wait(_LOOK_S):
@@ -197,7 +197,7 @@ class Alternatives:
                 return False
             return self._time(other) < _SAVES * self._time(instead_of)
         except EdgeError as error:  # it does not run here, or not with this input
-            log.info("%s cannot be tried: %s", name, error)
+            log.info("%s cannot be evaluated: %s", name, error)
             return False
 
     def _time(self, card: ModelCard) -> float:
@@ -267,8 +267,8 @@ class LadderMeasurement:
                 things = sum(map(len, best))
                 if things < _FEW_THINGS:
                     raise UsageError(
-                        f"{camera}: only {things} things were found in {len(frames)} pictures, too "
-                        "few to compare with; choose a time when more happens: --from, --to"
+                        f"{camera}: only {things} objects were detected in {len(frames)} frames, "
+                        "too few for a comparison; choose a busier period: --from, --to"
                     )
             assert detector.model is not None
             work = work_ms[detector.model.name]

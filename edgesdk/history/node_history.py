@@ -225,7 +225,7 @@ class LiveHistory(BlankHistory):
                 try:
                     self._start_idle_work(self._housekeeper.sweep())
                 except Exception:
-                    log.exception("retention met an error, and will try again")
+                    log.exception("retention failed and will be retried")
             if not self._closed:
                 self._changed.wait(_TEND_SECONDS)
 
@@ -306,7 +306,7 @@ def kept_applications(config: Config) -> list[str]:
     note = read_note(config)
     found = [app.app for app in config.apps.values()] or (note.apps if note else [])
     if not found:
-        raise UsageError("which application? Name it: --app FILE.py:NAME")
+        raise UsageError("specify the application: --app FILE.py:NAME")
     return found
 
 
@@ -320,8 +320,9 @@ def history_root(config: Config, given: Path | None = None) -> Path:
         note = read_note(config)
         if note is None:
             raise UsageError(
-                "nothing is kept on this machine yet; a [history] table with a path keeps results, "
-                'and keep = "7d" in [cameras.NAME] keeps its video; or name a folder with --history'
+                "this machine has no history yet; set path in a [history] table to store results "
+                'and keep = "7d" in [cameras.NAME] to record video, or name a folder with '
+                "--history"
             )
         root = Path(note.path)
     if not root.is_dir():
@@ -380,6 +381,6 @@ def open_history(config: Config) -> LiveHistory | None:
         raise ConfigError(f"history.path: {error}") from None
     except OSError as error:
         raise ConfigError(
-            f"history.path: {error.filename}: {error.strerror}; name a folder that can be written"
+            f"history.path: {error.filename}: {error.strerror}; choose a writable folder"
         ) from None
     return history

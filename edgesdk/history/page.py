@@ -1,4 +1,4 @@
-"""Answers what the node's page asks of the past; see :class:`edgesdk.snapshot.PastView`."""
+"""Implements the web UI's history requests; see :class:`edgesdk.snapshot.PastView`."""
 
 from __future__ import annotations
 
@@ -111,11 +111,11 @@ class PastPage:
         try:
             verdict = msgspec.json.decode(said, type=Verdict, strict=False)
         except msgspec.MsgspecError as error:
-            raise UsageError(f"not a verdict: {error}") from None
+            raise UsageError(f"invalid annotation: {error}") from None
         there = verdict.camera in self._archive.cameras()
         at = verdict.utc_ns
         if not there or not len(self._archive.pictures(verdict.camera, at, at + 1)):
-            raise UsageError("no such picture is kept")
+            raise UsageError("no such frame is recorded")
         keep_verdict(self._archive.root, verdict)
 
     def export(self) -> bytes:

@@ -1,6 +1,6 @@
-"""Runs applications over what cameras saw: the same graph, over stored values and recorded video.
+"""Runs applications over stored values and recorded video, with the same graph as live.
 
-Only what is missing is inferred, and only video that somebody has to look at is decoded.
+Only missing values are inferred, and video is decoded only where an operator needs pixels.
 """
 
 from __future__ import annotations
@@ -63,13 +63,13 @@ def node_of_the_past(
     for camera in cameras:
         if camera not in known:
             listed = ", ".join(known) or "none"
-            raise UsageError(f"nothing is kept of a camera {camera!r}; cameras there: {listed}")
+            raise UsageError(f"camera {camera!r} has no recordings; recorded cameras: {listed}")
     chosen = list(cameras or known)
     archive.check_version(chosen)
     spans = {camera: archive.bounds(camera, start_ns, end_ns) for camera in chosen}
     there = [camera for camera, (start, end) in spans.items() if start < end]
     if not there:
-        raise UsageError(f"{archive.root}: no picture of that time is kept")
+        raise UsageError(f"{archive.root}: no frames were recorded in that period")
     # Not in the archive: it may be read-only, and other runs may be reading it.
     scratch = tempfile.TemporaryDirectory(prefix="edgesdk-selection-")
     with scratch as folder, closing(PastHistory(archive.root)) as history:
@@ -87,7 +87,7 @@ def node_of_the_past(
             selection = _Selection(plan, camera, archive, quick=quick, complete=complete)
 
             def tell(share: float, before: int = number) -> None:
-                progress("looking for what is known", (before + share) / len(files))
+                progress("checking stored values", (before + share) / len(files))
 
             history.gates[camera] = selection.write(file, *spans[camera], tell)
             history.left_out += selection.left_out

@@ -1,4 +1,4 @@
-"""Gives a run over recordings the stored values, and stores those that it computes."""
+"""Supplies stored values to a run over recordings, and stores the values that it computes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class PastHistory(BlankHistory):
         self.taken += found is not None
         if found is None and self._is_blank(camera, info):
             self._writer.delete(camera, operator, info)
-            raise HistoryError("its stored value is damaged; ask again, and it is computed anew")
+            raise HistoryError("its stored value is damaged; repeat the command to recompute it")
         return found
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:

@@ -1,4 +1,4 @@
-"""Decodes a single recorded picture."""
+"""Decodes a single recorded frame."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
                     return _converted(frame, 1.0 if context.name == "mjpeg" else aspect)
     except (av.error.FFmpegError, IndexError, OSError) as error:
         raise CaptureError(f"{path}: {error}") from None
-    raise CaptureError(f"{path}: the picture is not there")
+    raise CaptureError(f"{path}: the frame is missing")
 
 
 def jpeg_of(camera: Path, row: np.void, quality: int = 85) -> bytes:
@@ -50,7 +50,7 @@ def jpeg_of(camera: Path, row: np.void, quality: int = 85) -> bytes:
 
     done, data = cv2.imencode(".jpg", pixels_of(camera, row), (cv2.IMWRITE_JPEG_QUALITY, quality))
     if not done:
-        raise CaptureError("the picture cannot be encoded")
+        raise CaptureError("the frame cannot be encoded")
     return data.tobytes()
 
 

@@ -1,8 +1,8 @@
-"""Answers SQL questions about stored results, with DuckDB.
+"""Runs SQL queries over stored results with DuckDB.
 
-Every application is a table: ``time``, ``camera``, ``state`` and the like, and a column for each of
-its outputs, such as ``people.total`` or ``len(door.crossed)``. A query can read these results and
-nothing else, and write nothing.
+Each application is a table with columns such as ``time``, ``camera`` and ``state``, and one column
+per output, such as ``people.total`` or ``len(door.crossed)``. A query can read only these results
+and cannot write.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ class ResultTables:
         ]
         if not parts:
             raise UsageError(
-                "no result has an identity: an application gives them with tracks.identify(...)"
+                "no result has an identity: add tracks.identify(...) to an application"
             )
         self._database.execute(
             "CREATE OR REPLACE VIEW sightings AS SELECT identity, camera, min(time) AS first, "
@@ -195,7 +195,7 @@ def combined(answers: Mapping[str, QueryResult], sql: str = "SELECT * FROM rows"
                 file.write(msgspec.json.encode(line) + b"\n")
         file.flush()
         if not file.tell():
-            raise UsageError("no node has an answer with rows")
+            raise UsageError("no node returned any rows")
         database.execute(f"CREATE TABLE rows AS SELECT * FROM read_json({_quoted(file.name)})")
     database.execute("SET enable_external_access=false; SET lock_configuration=true")
     return _selected(database, sql, ["rows"])
@@ -208,13 +208,13 @@ def _selected(database: duckdb.DuckDBPyConnection, sql: str, tables: list[str]) 
         statements = database.extract_statements(sql)
         kinds = [statement.type for statement in statements]
         if kinds != [duckdb.StatementType.SELECT]:
-            raise UsageError("a query is one SELECT: results can be read and not changed")
+            raise UsageError("a query must be one SELECT: results are read-only")
         cursor = database.execute(statements[0])
         # DuckDB calls hour(time) "hour"("time").
         columns = [column[0].replace('"', "") for column in cursor.description or ()]
         return QueryResult(columns, cursor.fetchall())
     except duckdb.Error as error:
-        words = f"{str(error).strip()}\ntables there: {', '.join(tables)}"
+        words = f"{str(error).strip()}\navailable tables: {', '.join(tables)}"
         raise UsageError(words) from None
 
 
@@ -323,10 +323,12 @@ def ask(
         )
         answer = msgspec.json.decode(done.stdout, type=_Answer)
     except subprocess.TimeoutExpired:
-        raise UsageError("no answer within a minute; ask of less, or use edgesdk query") from None
+        raise UsageError(
+            "the query timed out after a minute; narrow it, or use edgesdk query"
+        ) from None
     except msgspec.MsgspecError:
         words = done.stderr.decode(errors="replace").strip().splitlines()
-        raise UsageError(f"the query broke off: {words[-1] if words else 'killed'}") from None
+        raise UsageError(f"the query was aborted: {words[-1] if words else 'killed'}") from None
     if answer.mistake:
         raise UsageError(answer.mistake)
     return QueryResult(answer.columns, [tuple(row) for row in answer.rows])
@@ -360,7 +362,7 @@ def _connect() -> duckdb.DuckDBPyConnection:
         import duckdb
     except ImportError:
         raise UsageError(
-            "questions about results need DuckDB: pip install duckdb (edgesdk's extra 'history')"
+            "querying results needs DuckDB: pip install duckdb (edgesdk's extra 'history')"
         ) from None
     database = duckdb.connect()
     database.execute("SET threads=2; SET memory_limit='1GB'; SET preserve_insertion_order=false")

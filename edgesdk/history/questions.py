@@ -1,4 +1,4 @@
-"""Answers operators of the cluster, who ask a node of its past or have it forget some."""
+"""Handles administrators' requests to query or delete a node's history."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps the results of all applications by camera and hour, as JSON lines."""
+"""Stores the results of all applications by camera and hour, as JSON lines."""
 
 from __future__ import annotations
 

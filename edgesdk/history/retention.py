@@ -1,6 +1,6 @@
-"""Decides what retention deletes. Pure: :mod:`~edgesdk.history.housekeeping` carries it out.
+"""Selects the data that retention deletes. Pure: :mod:`~edgesdk.history.housekeeping` deletes it.
 
-A node deletes only from folders that it owns, and only by a rule that the user set: the periods in
+A node deletes only from folders that it owns, and only by rules that the user set: the periods in
 the folder's mark, and ``free``.
 """
 

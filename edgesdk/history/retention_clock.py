@@ -1,7 +1,7 @@
-"""Gives retention a time that a jump of the system clock does not move. Pure.
+"""Provides retention with a time that is unaffected by jumps of the system clock. Pure.
 
-A jump is a change of the wall clock that the clock since boot does not share. A clock that was
-wrong before the node started, and is never corrected while it runs, cannot be noticed.
+A jump is a change of the wall clock that the boot clock does not share. A clock that was wrong
+before the node started, and is not corrected while it runs, cannot be detected.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Stores what models made of frames, and which frames a gate let pass.
+"""Stores model outputs and gate decisions.
 
-A question about the past runs the same graph over these: another threshold, line or tracker needs
-no inference. An hour of a camera has one SQLite file; its key is what names a value everywhere: the
-operator's id, and the frame's incarnation and sequence.
+Runs over recordings reuse them, so a different threshold, line or tracker needs no inference. Each
+hour of a camera has one SQLite file, keyed by the operator id and the frame's incarnation and
+sequence.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class ValueWriter:
         self.lost += count
         if count and time.monotonic() >= self._tell_at:
             self._tell_at = time.monotonic() + _TELL_SECONDS
-            log.warning("%d model outputs were not stored so far: %s", self.lost, reason)
+            log.warning("%d model outputs could not be stored so far: %s", self.lost, reason)
 
     def _run(self) -> None:
         ended = False

@@ -1,4 +1,4 @@
-"""Keeps what people say about recorded pictures: right, wrong, missing; and exports it as COCO."""
+"""Stores user annotations of recorded frames (right, wrong, missing) and exports them as COCO."""
 
 from __future__ import annotations
 

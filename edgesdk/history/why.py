@@ -1,8 +1,8 @@
-"""Finds which operator lost a thing that somebody sees in a recorded picture.
+"""Finds the operator that lost an object that is visible in a recorded frame.
 
-The thing is followed from the detector through all operators behind it: the one whose input has it
-and whose output has not is the one. Where a detector saw it with a low score, both the detector and
-the threshold are named: scores alone cannot tell which of them is wrong.
+The object is traced from the detector through all downstream operators, until one has it in its
+input but not in its output. If the detector found it with a low score, both the detector and the
+threshold are reported, because scores alone do not show which is at fault.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def explain(
     """Returns what each operator of *plan* did with the thing at *at*, (x, y) in shares of the
     picture, up to those that lost it. *label*: what it is, where several things are there."""
     if frame.held is not None:
-        why = "it held the picture: too little moved"
+        why = "the gate held the frame: too little motion"
         return [Finding(frame.held.name, frame.held.location, False, why)]
     walk = _Walk(plan, frame, at, label)
     return walk.findings()
@@ -103,7 +103,7 @@ class _Walk:
             value = self._values.get(planned.index)
             if value is None:
                 if planned.custom is not None:
-                    why = "it takes pixels, and what it gave is not stored"
+                    why = "its output is not stored, because it reads pixels"
                     unknown = Finding(planned.name, planned.location, None, why)
                     found.append(_Chain((*so_far, unknown)))
                 continue
@@ -157,7 +157,9 @@ class _Walk:
             else:
                 continue
             if not seen:
-                return Finding(before.name, before.location, False, "the place is outside of it")
+                return Finding(
+                    before.name, before.location, False, "the point is outside its region"
+                )
         return None
 
     def _regions_here(self, index: int) -> list[tuple[int, int, str]]:
@@ -178,7 +180,7 @@ class _Walk:
 
     def _unseen(self, planned: PlannedOperator) -> Finding:
         floor = float(planned.params.get("score") or 0.0)
-        why = f"it gives nothing there, down to a score of {floor:g}"
+        why = f"no detection at that point with a score of at least {floor:g}"
         mode = planned.params.get("regions")
         scaled = downscale(planned, self._info.width, self._info.height) > MAX_DOWNSCALE
         if mode is None:
@@ -197,9 +199,9 @@ class _Walk:
 
     def _suspected(self, detector: Finding, thing: _Thing) -> Finding:
         usual = self._frame.usual.get(thing.label, 0.0)
-        why = f"or it is unsure here: {thing}"
+        why = f"or the model has low confidence: {thing}"
         if usual > 1.5 * thing.score:
-            why += f", where others have {usual:.2f}"
+            why += f", while others score {usual:.2f}"
         return Finding(detector.operator, detector.where, None, why)
 
     def _reason(self, planned: PlannedOperator, thing: _Thing) -> str:
@@ -210,21 +212,27 @@ class _Walk:
         if planned.kind == "track":
             if thing.score < params["start"]:
                 least = "start" if thing.score >= params["low"] else "low"
-                return f"{thing} begins no track: that takes {params[least]:g} ({least}=)"
+                return (
+                    f"{thing} is too weak to start a track: the threshold is {params[least]:g} "
+                    f"({least}=)"
+                )
             frames = params["confirm"]
-            return f"{thing} belongs to no track yet: it has to be seen in {frames} frames in a row"
-        return f"{thing} did not go on"
+            return (
+                f"{thing} is not a confirmed track yet: it must be detected in {frames} "
+                "consecutive frames"
+            )
+        return f"{thing} was removed"
 
 
 def _filtered(params: Any, thing: _Thing, info: FrameInfo) -> str:
     """Says which condition of a filter *thing* does not meet."""
     if thing.score < params["score"]:
         return (
-            f"is below its threshold of {params['score']:g}: a lower one would keep it, and all "
-            "else that is as weak"
+            f"is below the threshold of {params['score']:g}; a lower threshold would keep it, "
+            "along with other weak detections"
         )
     if _is_foreign(params, thing):
-        return f"is none of its classes {', '.join(params['classes'])}"
+        return f"is not among the classes {', '.join(params['classes'])}"
     one = Detections(
         np.array([thing.box], np.float32),
         np.array([thing.score], np.float32),
@@ -233,11 +241,11 @@ def _filtered(params: Any, thing: _Thing, info: FrameInfo) -> str:
     )
     zone, anchor = params["zone"], params["anchor"]
     if zone is not None and not anchors_in(zone, one, anchor, info)[0]:
-        where = "feet are" if anchor == "bottom" else "middle is"
-        return f"is outside its zone: the {where} not in it"
+        where = "bottom centre" if anchor == "bottom" else "centre"
+        return f"is outside the zone, measured at the {where} of its box"
     x1, y1, x2, y2 = thing.box
-    size = f"{(x2 - x1) / info.width:.2f} x {(y2 - y1) / info.height:.2f} of the picture"
-    return f"is too small or too large for it: {size}"
+    size = f"{(x2 - x1) / info.width:.2f} x {(y2 - y1) / info.height:.2f} of the frame"
+    return f"is outside the size limits: {size}"
 
 
 def _is_weak(planned: PlannedOperator, thing: _Thing) -> bool:

@@ -1,7 +1,7 @@
-"""Tells whether somebody who comes into a view was seen before, on this camera or on another.
+"""Re-identifies people who enter a camera's view, on the same camera or on another.
 
-Somebody is a name without meaning, and their latest sightings: where, when, and a mean embedding.
-All of it is in memory only, and is deleted when its time has come.
+A person is a random name with their latest sightings: camera, time and mean embedding. The data is
+held in memory only and is deleted when it expires.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Tells how alike people look, in a measure that is learnt from the place's own pictures."""
+"""Measures the similarity of people's appearance, with a metric learnt from the site's
+own images.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Learns where people go who leave a camera's view, and how long that takes.
+"""Learns the transitions between cameras and their travel times.
 
-Whoever leaves is looked for on few cameras, for a short time (S. Jain et al., "Spatula: Efficient
-cross-camera video analytics on large camera networks", SEC 2020). What is learnt are counts: how
-often somebody came from one camera to another after so many seconds. Nobody can be told from them.
+A person who leaves a view is then matched on a few cameras only, for a short time (S. Jain et al.,
+"Spatula: Efficient cross-camera video analytics on large camera networks", SEC 2020). Only counts
+are stored: transitions per camera pair and travel time. They identify nobody.
 """
 
 from __future__ import annotations

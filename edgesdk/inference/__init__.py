@@ -1,8 +1,8 @@
-"""Defines the protocol between edgesdk and a runtime, and finds installed backends.
+"""Defines the protocol between edgesdk and an inference runtime, and finds installed backends.
 
-A *backend* adapts one runtime. It is an object that the entry-point group ``edgesdk.backends``
-names, and it follows ``Backend``; a loaded model is a ``Session``. Whoever writes one derives them
-from ``BaseBackend`` and ``CheckedSession``, and runs ``edgesdk.testing.conformance`` on them.
+A *backend* adapts one runtime. It implements ``Backend`` and is registered in the entry-point group
+``edgesdk.backends``. A loaded model is a ``Session``. To write a backend, derive from
+``BaseBackend`` and ``CheckedSession``, and run ``edgesdk.testing.conformance`` on it.
 
 This package imports no runtime.
 """

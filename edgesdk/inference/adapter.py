@@ -1,7 +1,7 @@
-"""Provides what the adapters of Python packages share: their import, a self-test, and errors as
-classes.
+"""Provides the common parts of backends that wrap a Python package: import, self-test and error
+mapping.
 
-:class:`CompilerBackend` adds models that are compiled ahead, once a batch size, and kept on disk.
+:class:`CompilerBackend` adds ahead-of-time compilation, once per batch size, with a disk cache.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ _NO_MEMORY = re.compile(r"bad_alloc|failed to allocate|allocation failed", re.I)
 
 
 class PackageBackend(BaseBackend):
-    """Forms the base of backends whose runtime is a Python package.
+    """Is the base class of backends whose runtime is a Python package.
 
-    *title* is what people call the runtime, *package* what pip installs. *lacking*: patterns whose
-    first group, in the runtime's messages, names operators that it does not have.
+    *title* is the runtime's display name and *package* its pip name. *lacking* holds patterns whose
+    first group extracts unsupported operators from the runtime's messages.
     """
 
     title: str
@@ -57,15 +57,15 @@ class PackageBackend(BaseBackend):
     lacking: tuple[re.Pattern[str], ...] = ()
 
     def relu(self, values: NDArray[np.float32]) -> NDArray[Any]:
-        """Returns what a model of one Relu, run by the runtime on a CPU, gives for ``[1, 4]``."""
+        """Runs a model of one Relu on the CPU with a ``[1, 4]`` input, and returns its output."""
         raise NotImplementedError
 
     def attempt(self) -> None:
-        """Raises where the runtime does not work: that it is imported proves nothing."""
+        """Raises an exception if the runtime does not work. A successful import is not enough."""
         self.check(self.relu)
 
     def probe(self) -> Probe:
-        """Returns whether the runtime works here, by :meth:`attempt`."""
+        """Returns whether the runtime works on this machine, using :meth:`attempt`."""
         step = f"pip install {self.package}"
         try:
             self.attempt()
@@ -82,7 +82,7 @@ class PackageBackend(BaseBackend):
         """Raises RuntimeError where *relu* computes anything but a Relu."""
         result = relu(np.array([[-1, 0, 1, 2]], np.float32))
         if not np.array_equal(result, np.array([[0, 0, 1, 2]], np.float32)):
-            raise RuntimeError(f"a model of one Relu gives {result.tolist()}")
+            raise RuntimeError(f"a test model with one Relu returned {result.tolist()}")
 
     @classmethod
     def imported(cls) -> Any:
@@ -100,35 +100,36 @@ class PackageBackend(BaseBackend):
 
     @classmethod
     def brief(cls, error: BaseException) -> str:
-        """Returns the line of the runtime's message that tells people something."""
+        """Returns the most informative line of the runtime's message."""
         lines = [line.strip() for line in str(error).splitlines() if line.strip()]
         return (lines or [type(error).__name__])[0][:300]
 
     @classmethod
     def lacks(cls, text: str) -> tuple[str, ...]:
-        """Returns the operators that, by its message *text*, the runtime lacks; sorted."""
+        """Returns the unsupported operators named in the runtime's message *text*, sorted."""
         found = (match.group(1) for p in cls.lacking for match in p.finditer(text))
         return tuple(sorted({name.strip(" .") for names in found for name in names.split(",")}))
 
     @classmethod
     def refusal(cls, path: Path, device: str, error: BaseException) -> EdgeError | None:
-        """Returns the error of a model that needs operators or memory that are not there, else
-        None: then the adapter knows better."""
+        """Returns the error for unsupported operators or insufficient memory, or None for other
+        failures, which the adapter maps itself.
+        """
         operators = cls.lacks(str(error))
         if operators:
             text = f"{cls.title} cannot run {path.name}: it lacks {', '.join(operators)}"
             return ModelUnsupported(text, operators)
         if isinstance(error, MemoryError) or _NO_MEMORY.search(str(error)):
-            text = f"no memory for {path.name}"
+            text = f"not enough memory for {path.name}"
             return OutOfMemory(text, backend=cls.name, device=device, detail=str(error))
         return None
 
     @classmethod
     def misfit(cls, model: ModelFile, error: BaseException) -> CardError:
-        """Returns the error of a card whose shapes the file cannot take."""
+        """Returns the error for a card whose shapes the model file does not accept."""
         shapes = {name: list(shape) for name, shape in model.inputs.items()}
         return CardError(
-            f"{model.path.name} does not take the shapes of its card {shapes}: {cls.brief(error)}"
+            f"{model.path.name} does not accept the shapes in its card {shapes}: {cls.brief(error)}"
         )
 
     @classmethod
@@ -154,15 +155,15 @@ M = TypeVar("M", bound=BatchModel)
 
 
 def sizes(options: LoadOptions) -> list[int]:
-    """Returns the batch sizes that *options* want, ascending; 1 is always there."""
+    """Returns the batch sizes that *options* request, ascending and always including 1."""
     return sorted({1, *(size for size in options.batches if size > 1)})
 
 
 def open_batches(options: LoadOptions, open_one: Callable[[int], M]) -> dict[int, M]:
-    """Opens a model for each batch size that *options* want.
+    """Opens a model for each batch size that *options* request.
 
-    Sizes that the model cannot have, or with which it mixes up the rows, are left out. Raises what
-    *open_one* raises for 1.
+    Sizes that the model does not support, or at which it mixes up rows, are omitted. An exception
+    from *open_one* for size 1 is propagated.
     """
     found = {1: open_one(1)}
     one = found[1]
@@ -177,9 +178,9 @@ def open_batches(options: LoadOptions, open_one: Callable[[int], M]) -> dict[int
 
 
 class CompilerBackend(PackageBackend, Generic[M]):
-    """Forms the base of backends that compile models ahead, once a batch size, and keep that.
+    """Is the base class of backends that compile a model once per batch size and cache the result.
 
-    A subclass gives ``compiler``, ``write``, ``read`` and ``traits``; its ``load`` calls
+    A subclass implements ``compiler``, ``write``, ``read`` and ``traits``. Its ``load`` calls
     :meth:`open`.
     """
 
@@ -192,9 +193,10 @@ class CompilerBackend(PackageBackend, Generic[M]):
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
     ) -> Callable[[int], M]:
-        """Returns what compiles *model* for a batch size, and may read the file once for all.
+        """Returns a function that compiles *model* for a batch size; it may read the file once for
+        all sizes.
 
-        What takes minutes tells its *progress*, and raises Cancelled soon after *cancel* is set.
+        A slow compiler must report *progress*, and raise Cancelled soon after *cancel* is set.
         """
 
     @abstractmethod
@@ -203,12 +205,13 @@ class CompilerBackend(PackageBackend, Generic[M]):
 
     @abstractmethod
     def read(self, path: Path, model: ModelFile, device: str, options: LoadOptions) -> M:
-        """Returns what :meth:`write` wrote. Raises anything where it cannot be used."""
+        """Reads a model written by :meth:`write`. May raise any exception if it is unusable."""
 
     @abstractmethod
     def traits(self, device: str, options: LoadOptions) -> list[Any]:
-        """Returns what a compiled model depends on beside the file: versions, chip, settings.
-        Nothing where what is compiled for *device* cannot be kept."""
+        """Returns the cache key's components besides the file: versions, hardware and settings.
+        Empty if models compiled for *device* cannot be cached.
+        """
 
     def prepare(
         self,
@@ -244,7 +247,7 @@ class CompilerBackend(PackageBackend, Generic[M]):
     def open(
         self, artifact: Artifact, device: str, options: LoadOptions
     ) -> tuple[dict[int, M], bool]:
-        """Returns the compiled model by batch size, and whether that of 1 was kept from before."""
+        """Returns the compiled models by batch size, and whether size 1 came from the cache."""
         compile_one = self.compiler(artifact.model, device, options)
         kept: set[int] = set()
 
@@ -268,7 +271,7 @@ class CompilerBackend(PackageBackend, Generic[M]):
         try:
             return self.read(path, artifact.model, device, options)
         except Exception:
-            # Made by another build of the runtime, in spite of the version in its key.
+            # Written by another build of the runtime, despite the version in its key.
             store.discard(key)
             return None
 

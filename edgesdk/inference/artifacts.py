@@ -1,7 +1,7 @@
-"""Caches on disk what backends compiled.
+"""Caches compiled models on disk.
 
-A runtime's own cache cannot be trusted with this: OpenVINO's loads a blob with flipped bytes as a
-hit. Here a blob's SHA-256 is part of its name, and is checked whenever it is handed out.
+The runtimes' own caches are not reliable enough: OpenVINO loads a corrupted blob as a hit. Here a
+blob's SHA-256 is part of its name and is verified on every read.
 """
 
 from __future__ import annotations
@@ -29,11 +29,10 @@ _NAME = re.compile(r"^(?P<key>[0-9a-zA-Z_-]+)\.(?P<sha>[0-9a-f]{64})\.blob$")
 
 
 class ArtifactCache:
-    """Keeps compiled models in *folder*, at most *max_bytes* of them.
+    """Caches up to *max_bytes* of compiled models in *folder*, evicting the least recently used.
 
-    Beyond that the least recently used go. Safe for threads and processes: a blob appears by
-    rename, complete or not at all; of two writers of one key, the later finds the earlier's blob
-    and drops its own. A disk that is full costs the cache, never the model.
+    Safe for threads and processes: a blob is published by an atomic rename, and the later of two
+    writers of one key discards its own. A full disk prevents caching, but the model still loads.
     """
 
     def __init__(self, folder: Path | str, max_bytes: int = DEFAULT_BYTES) -> None:
@@ -41,8 +40,7 @@ class ArtifactCache:
         self.max_bytes = max_bytes
 
     def get(self, key: str) -> Path | None:
-        """Returns a blob of *key* whose digest was just checked, or None. A damaged one is
-        deleted."""
+        """Returns a verified blob for *key*, or None. A damaged blob is deleted."""
         for path in self._blobs(key):
             name = _NAME.match(path.name)
             with suppress(OSError, ModelError):
@@ -54,11 +52,10 @@ class ArtifactCache:
         return None
 
     def put(self, key: str, write: Callable[[Path], None]) -> Path:
-        """Calls *write* with a path to fill, and publishes what it wrote.
+        """Calls *write* with a path to fill, publishes the file and returns its location.
 
-        Returns where the blob is; or, after a warning, where it would be, if it could not be
-        written: :meth:`get` then has nothing. What *write* itself raises is passed on, unless it
-        is an OSError.
+        If writing fails with OSError, it logs a warning and returns the intended location, and
+        :meth:`get` finds nothing. Other exceptions from *write* are propagated.
         """
         _check(key)
         partial: Path | None = None

@@ -29,15 +29,20 @@ Progress = Callable[[float, str], None]
 
 @dataclass(frozen=True, slots=True)
 class Caps:
-    """Describes what a backend's sessions can do.
+    """Describes the capabilities of a backend's sessions.
 
-    concurrent: as many callers of ``infer`` at once as ``LoadOptions.parallel`` says are served
-    together; otherwise one after the other. max_inflight: submitted and unfinished at a time;
-    ``submit`` blocks beyond it. in_order: tickets end in the order of submission. cancel: a ticket
-    that is running can be cancelled. isolation: whether the runtime should live in a process of
-    its own. exclusive_device: one session a device at a time. prepare_cost: what ``prepare``
-    costs. gil_free_load: other threads run during ``load``. deterministic: equal inputs give equal
-    bytes on one machine. async_native: deprecated and without effect; ``submit`` works either way.
+    Attributes:
+        concurrent: Up to ``LoadOptions.parallel`` calls of ``infer`` run at once. Otherwise calls
+            are serialised.
+        max_inflight: The number of unfinished submissions beyond which ``submit`` blocks.
+        in_order: Tickets complete in submission order.
+        cancel: A running ticket can be cancelled.
+        isolation: Whether the runtime should run in a separate process.
+        exclusive_device: A device supports only one session at a time.
+        prepare_cost: How expensive ``prepare`` is.
+        gil_free_load: Other threads can run during ``load``.
+        deterministic: Equal inputs produce identical bytes on one machine.
+        async_native: Deprecated and ignored; ``submit`` works either way.
     """
 
     concurrent: bool = False
@@ -58,9 +63,10 @@ class Caps:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Says whether a runtime works on this machine, found by running a tiny model on it.
+    """Reports whether a runtime works on this machine, as tested with a tiny model.
 
-    reason and next_step are empty where it does. versions: of all parts that matter together.
+    *reason* and *next_step* are empty if it works. *versions* lists all components that must be
+    compatible.
     """
 
     available: bool
@@ -72,13 +78,16 @@ class Probe:
 
 
 PROCESSOR = "CPU"
-"""What the device is called that all runtimes share: the machine's own processor."""
+"""The device name of the CPU, which all runtimes share."""
 
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """Describes something that a backend can run on; *name* is the backend's own, such as
-    ``CPU``. *pci*: its address on that bus, ``0000:01:00.0``, where the runtime tells."""
+    """Describes a device of a backend.
+
+    *name* is the backend's name for it, such as ``CPU``. *pci* is its PCI address, such as
+    ``0000:01:00.0``, if the runtime reports one.
+    """
 
     name: str
     kind: Literal["cpu", "gpu", "npu", "tpu", "other"]
@@ -86,7 +95,7 @@ class Device:
     pci: str = ""
 
     def chip(self, backend: str) -> str:
-        """Returns what the chip is called: the same for each backend that offers it."""
+        """Returns the physical device's name, which is the same in every backend that offers it."""
         if self.kind == "cpu":
             return PROCESSOR
         return f"{self.kind.upper()} {self.pci}" if self.pci else f"{backend}:{self.name}"
@@ -94,7 +103,7 @@ class Device:
 
 @dataclass(frozen=True, slots=True)
 class Support:
-    """Says whether a backend can run a model on a device; *reason* says why not."""
+    """Reports whether a backend can run a model on a device; *reason* explains why not."""
 
     verdict: Literal["yes", "no"]
     reason: str = ""
@@ -105,11 +114,15 @@ class Support:
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """Describes one input or output.
+    """Describes one input or output tensor.
 
-    name: the card's where it names one, else the file's. shape: at batch 1; None where any size
-    goes. dtype: numpy's name. aliases: further names that ``infer`` accepts. role: what the file
-    itself says an output is (``boxes``, ``classes``, ``scores``, ``count``), where it does.
+    Attributes:
+        name: The card's name for it, or else the file's.
+        shape: The shape at batch size 1, with None for dynamic dimensions.
+        dtype: The numpy type name.
+        aliases: Other names that ``infer`` accepts.
+        role: The output's role (``boxes``, ``classes``, ``scores``, ``count``), if the file
+            declares it.
     """
 
     name: str
@@ -122,16 +135,20 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class IOSpec:
-    """Describes a loaded session, as measured or as the runtime says, never as requested.
+    """Describes a loaded session with measured or reported values, never merely requested ones.
 
-    batches: sizes of axis 0, ascending, whose outputs were seen to equal those of single inputs;
-    1 is always there. executed_on: the runtime's name of what runs it. precision: that of the
-    arithmetic, as far as the runtime tells. threads: 0 where the runtime decides. compiled_from:
-    ``model``, or ``cache`` where a prepared artifact was loaded. evidence: ``real`` unless the
-    hardware is imitated. metadata: what its exporter wrote into the file, by the exporter's keys;
-    ``num_classes`` where a post-processing layer is built for a number of them. decoded: whatever
-    the file gives, the runtime makes boxes (ymin, xmin, ymax, xmax in [0, 1]), classes, scores and
-    count of it, and the outputs have these roles.
+    Attributes:
+        batches: The sizes of axis 0, ascending, whose outputs were verified to match single
+            inferences. Always includes 1.
+        executed_on: The runtime's name for the device.
+        precision: The arithmetic precision, as far as the runtime reports it.
+        threads: 0 if the runtime decides.
+        compiled_from: ``model``, or ``cache`` if a prepared artifact was loaded.
+        evidence: ``real`` unless the hardware is emulated.
+        metadata: The exporter's metadata by key. It includes ``num_classes`` if a post-processing
+            layer has a fixed class count.
+        decoded: The runtime decodes the model's outputs itself to boxes (ymin, xmin, ymax, xmax in
+            [0, 1]), classes, scores and count, and the outputs have these roles.
     """
 
     inputs: tuple[TensorSpec, ...]
@@ -150,9 +167,9 @@ class IOSpec:
 
 
 class ArtifactStore(Protocol):
-    """Stores what ``prepare`` made; ``ArtifactCache`` is the one on disk.
+    """Stores the artifacts of ``prepare``; ``ArtifactCache`` implements it on disk.
 
-    ``get`` gives a file whose digest was checked, or None. ``put`` calls *write* with a path to
+    ``get`` returns a file with a verified digest, or None. ``put`` calls *write* with a path to
     fill and publishes it atomically. ``discard`` removes an entry that proved unusable.
     """
 
@@ -163,15 +180,17 @@ class ArtifactStore(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LoadOptions:
-    """Says how to load a model.
+    """Specifies how to load a model.
 
-    threads: of this session; 0 = the cores that this process may use. batches: sizes wanted;
-    ``describe`` says which are usable. precision: ``exact`` keeps float32 arithmetic where the
-    model is float32, so that backends agree; ``fast`` lets the runtime choose, as it does by
-    itself (OpenVINO: bfloat16 on CPUs that have it). store: where prepared artifacts are kept;
-    None = they are not. parallel: how many inferences should run at once; more than one shares the
-    threads out among them, which gives more a second and makes each take longer. A backend whose
-    caps lack ``concurrent`` runs one at a time all the same.
+    Attributes:
+        threads: The session's threads; 0 uses all cores available to this process.
+        batches: The requested batch sizes. ``describe`` reports the usable ones.
+        precision: ``exact`` keeps float32 arithmetic for float32 models, so that backends agree.
+            ``fast`` uses the runtime's default (OpenVINO: bfloat16 on CPUs that support it).
+        store: The cache for prepared artifacts; None disables caching.
+        parallel: The number of concurrent inferences. They share the threads, which raises both
+            throughput and latency. A backend without the ``concurrent`` capability runs one at a
+            time.
     """
 
     threads: int = 0
@@ -183,7 +202,9 @@ class LoadOptions:
 
 @dataclass(frozen=True, slots=True)
 class Artifact:
-    """Holds what ``prepare`` made: the model and, by batch size, the keys of compiled artifacts."""
+    """Holds the result of ``prepare``: the model, and the keys of compiled artifacts by
+    batch size.
+    """
 
     model: ModelFile
     backend: str
@@ -194,7 +215,9 @@ class Artifact:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """Counts since load. items: rows of batches. busy_ns: spent in the runtime."""
+    """Holds counters since loading. *items* counts batch rows; *busy_ns* is the time in the
+    runtime.
+    """
 
     inferences: int
     items: int
@@ -203,8 +226,9 @@ class Stats:
 
 
 class Ticket:
-    """Represents one submitted inference; *number* rises by one a submission of its session.
-    Thread-safe."""
+    """Represents one submitted inference. *number* counts the session's submissions.
+    Thread-safe.
+    """
 
     def __init__(self, number: int, on_cancel: Callable[[], None] | None = None) -> None:
         self.number = number
@@ -212,19 +236,24 @@ class Ticket:
         self._on_cancel = on_cancel
 
     def done(self) -> bool:
-        """Returns whether it ended: with outputs, an error, or cancelled."""
+        """Returns whether it has completed, failed or been cancelled."""
         return self._future.done()
 
     def result(self, timeout: float | None = None) -> dict[str, NDArray[Any]]:
-        """Returns the outputs; the caller owns them. Raises what the inference raised, Cancelled,
-        or TimeoutError after *timeout* seconds (the inference runs on)."""
+        """Returns the outputs, which the caller owns.
+
+        Raises the inference's exception, Cancelled, or TimeoutError after *timeout* seconds (the
+        inference continues).
+        """
         try:
             return self._future.result(timeout)
         except CancelledError:
             raise Cancelled(f"inference {self.number} was cancelled") from None
 
     def cancel(self) -> bool:
-        """Cancels it where it did not start, or the backend can cancel; says whether it tried."""
+        """Cancels the inference if it has not started or the backend supports cancellation. Returns
+        whether cancellation was attempted.
+        """
         if self._future.cancel():
             return True
         if self._on_cancel is None or self._future.done():
@@ -237,15 +266,17 @@ class Ticket:
         return self._future.set_running_or_notify_cancel()
 
     def finish(self, outputs: dict[str, NDArray[Any]]) -> None:
-        """Ends a started ticket with its outputs; called by a session."""
+        """Completes a started ticket with its outputs; called by a session."""
         self._future.set_result(outputs)
 
     def fail(self, error: BaseException) -> None:
-        """Ends a started ticket with an error; called by a session."""
+        """Completes a started ticket with an error; called by a session."""
         self._future.set_exception(error)
 
     def notify(self, done: Callable[[Ticket], None] | None) -> None:
-        """Arranges the call of *done* at the end, whose errors are logged; called by a session."""
+        """Registers *done* as a completion callback, whose exceptions are logged; called by a
+        session.
+        """
         if done is None:
             return
 
@@ -262,27 +293,30 @@ class Ticket:
 class Session(Protocol):
     """Runs a loaded model.
 
-    Thread-safe: one inference runs at a time, a second caller waits. The GIL is free while the
+    Thread-safe: one inference runs at a time, and other callers wait. The GIL is released while the
     runtime works.
     """
 
     def describe(self) -> IOSpec:
-        """Returns what was loaded and where it runs; answers after ``unload`` too."""
+        """Describes the loaded model and its device. Also works after ``unload``."""
         ...
 
     def warm(self, batches: Sequence[int] = (), rounds: int = 3) -> dict[int, int]:
-        """Runs each batch size *rounds* times on zeros (none given: all that are verified).
+        """Runs each batch size (by default all verified ones) *rounds* times on zeros.
 
-        Returns the fastest round's nanoseconds by batch size: a first cost for the scheduler.
+        Returns the fastest round's nanoseconds by batch size, as the scheduler's initial costs.
         """
         ...
 
     def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Tensors:
-        """Blocks until the outputs are there, by name.
+        """Runs an inference and returns the outputs by name.
 
-        inputs: by name, dtype and shape as ``describe`` says, axis 0 multiplied by one of its
-        batches; they are only read. The outputs belong to the caller: no later call changes
-        them. Raises InputMismatch, InferFailed, OutOfMemory, DeviceLost; UsageError after unload.
+        *inputs* are keyed by name and only read. Their dtypes and shapes must match ``describe``,
+        with axis 0 multiplied by one of its batch sizes. The caller owns the outputs; later calls
+        do not change them.
+
+        Raises InputMismatch, InferFailed, OutOfMemory or DeviceLost, and UsageError after
+        ``unload``.
         """
         ...
 
@@ -291,31 +325,33 @@ class Session(Protocol):
     ) -> Ticket:
         """Starts an inference; blocks while ``max_inflight`` are unfinished.
 
-        The inputs are copied before it returns. *done* is called in a thread of the session, must
-        not block, and may not call the session. Raises like ``infer`` for the inputs; what
-        fails later is raised by ``Ticket.result``.
+        The inputs are copied before it returns. *done* runs on a session thread, and must not block
+        or call the session. Invalid inputs raise as in ``infer``; later failures are raised by
+        ``Ticket.result``.
         """
         ...
 
     def stats(self) -> Stats:
-        """Counts since it was loaded; answers after ``unload`` too."""
+        """Returns the counters since loading. Also works after ``unload``."""
         ...
 
     def unload(self) -> None:
-        """Gives back what the session holds, after the inferences in flight. Idempotent."""
+        """Releases the session's resources after the inferences in flight. Idempotent."""
         ...
 
 
 @runtime_checkable
 class Backend(Protocol):
-    """Adapts a runtime. Cheap to make: the runtime is imported in the calls. Thread-safe."""
+    """Adapts a runtime. Thread-safe. Construction must be cheap: import the runtime in
+    the methods.
+    """
 
     name: str
     api: int
     caps: Caps
 
     def probe(self) -> Probe:
-        """Says whether the runtime works here. Never raises."""
+        """Reports whether the runtime works on this machine. Never raises."""
         ...
 
     def devices(self) -> list[Device]:
@@ -323,7 +359,9 @@ class Backend(Protocol):
         ...
 
     def supports(self, model: ModelFile, device: str) -> Support:
-        """Judges quickly, by the kind of file and device; only ``load`` is certain."""
+        """Checks quickly, by file type and device, whether a model can run. Only ``load`` is
+        definitive.
+        """
         ...
 
     def prepare(
@@ -334,10 +372,11 @@ class Backend(Protocol):
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
     ) -> Artifact:
-        """Checks the file's digest and compiles what the store lacks; may take minutes.
+        """Verifies the file's digest and compiles the artifacts that are not cached; may take
+        minutes.
 
-        progress: called with a fraction in [0, 1] and a word. Raises ModelInvalid,
-        ModelUnsupported, DigestMismatch, DeviceUnavailable, PrepareFailed, Cancelled.
+        *progress* is called with a fraction in [0, 1] and a description. Raises ModelInvalid,
+        ModelUnsupported, DigestMismatch, DeviceUnavailable, PrepareFailed or Cancelled.
         """
         ...
 
@@ -347,20 +386,21 @@ class Backend(Protocol):
 
 
 class BaseBackend(ABC):
-    """Forms the base of backends that open a model's file as it is, without compiling it ahead.
+    """Is the base class of backends that open a model file directly, without ahead-of-time
+    compilation.
 
-    A backend says its *name* and the *suffixes* of its files, and gives ``probe``, ``devices`` and
-    ``load``, which may rely on a file that was checked and a device that is there.
+    A subclass sets *name* and the file *suffixes*, and implements ``probe``, ``devices`` and
+    ``load``. ``load`` may assume that the file is verified and the device exists.
     """
 
     name: str
     suffixes: tuple[str, ...]
     runs_variants_of: tuple[str, ...] = ()
-    """Other backends whose variants in model cards it runs too."""
+    """Other backends whose model variants it can also run."""
     comes_later = False
-    """Whether a device of it may appear while a node runs: a stick, another machine."""
+    """Whether its devices can appear while a node runs, like a USB stick or a remote server."""
     variant_from = ""
-    """How its owner gets a file for it, where that is not any file with one of the suffixes."""
+    """How users obtain a model file for it, if not every file with one of the suffixes works."""
     api = API
     caps = Caps()
 
@@ -399,15 +439,16 @@ class BaseBackend(ABC):
         return Artifact(model, self.name, self.version(), device)
 
     def version(self) -> str:
-        """Returns the runtime's version, as ``probe`` tells it."""
+        """Returns the runtime's version, as ``probe`` reports it."""
         return self.probe().version
 
     def require(self, device: str) -> None:
-        """Raises DeviceUnavailable, which names the devices there are."""
+        """Raises DeviceUnavailable, listing the available devices, if the device does not exist."""
         have = [d.name for d in self.devices()]
         if device not in have:
             raise DeviceUnavailable(
-                f"{self.name} has no device {device!r} here; it has {', '.join(have) or 'none'}",
+                f"{self.name} has no device {device!r} on this node; available: "
+                f"{', '.join(have) or 'none'}",
                 backend=self.name,
                 device=device,
             )
@@ -433,7 +474,7 @@ def first_device(backend: Backend) -> str:
 
 
 def zeros(spec: IOSpec, batch: int = 1) -> Tensors:
-    """Returns inputs of a session, all zero; dimensions that are open are 1."""
+    """Returns all-zero inputs for a session, with dynamic dimensions set to 1."""
     return {
         s.name: np.zeros(batched(tuple(n or 1 for n in s.shape), batch), s.dtype)
         for s in spec.inputs

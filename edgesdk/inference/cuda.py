@@ -1,7 +1,7 @@
-"""Calls NVIDIA's CUDA runtime: GPUs, streams, and memory that processor and GPU both see.
+"""Wraps NVIDIA's CUDA runtime: GPUs, streams, and memory mapped into both CPU and GPU.
 
-Only functions that CUDA 11 to 13 have alike. On a Jetson the two share their memory, and nothing is
-copied; elsewhere the GPU reads over its bus.
+It uses only functions common to CUDA 11 to 13. On a Jetson the memory is shared and nothing is
+copied; on other machines the GPU reads it over the bus.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ def cuda() -> Cuda:
 
 
 class SharedArray:
-    """Describes an array that the GPU sees at *address*; it lives as long as this."""
+    """Describes an array mapped into the GPU at *address*. The memory lives as long as
+    this object.
+    """
 
     def __init__(self, runtime: Cuda, shape: Sequence[int], dtype: Any) -> None:
         kind = np.dtype(dtype)
@@ -55,7 +57,7 @@ class SharedArray:
 
 
 class Cuda:
-    """Calls the library. Thread-safe; which GPU is meant is a thread's own (:meth:`use`)."""
+    """Calls the CUDA runtime. Thread-safe; each thread selects its GPU with :meth:`use`."""
 
     def __init__(self) -> None:
         for name in _NAMES:
@@ -65,23 +67,28 @@ class Cuda:
             except OSError:
                 continue
         else:
-            raise BackendUnavailable("CUDA's runtime (libcudart.so) is not here", reason="library")
+            raise BackendUnavailable(
+                "the CUDA runtime (libcudart.so) is not installed", reason="library"
+            )
         self._library.cudaGetErrorString.restype = ctypes.c_char_p
 
     def call(self, function: str, *arguments: Any) -> None:
-        """Calls *function*. Raises OutOfMemory, or InferFailed with CUDA's own words;
-        BackendUnavailable where the library is too old."""
+        """Calls *function*. Raises OutOfMemory, InferFailed with CUDA's message, or
+        BackendUnavailable if the library is too old.
+        """
         try:
             code = getattr(self._library, function)(*arguments)
         except AttributeError:
-            raise BackendUnavailable(f"CUDA's runtime lacks {function}", reason="version") from None
+            raise BackendUnavailable(
+                f"the CUDA runtime lacks {function}", reason="version"
+            ) from None
         if code:
             said = self._library.cudaGetErrorString(code).decode("utf-8", "replace")
             kind = OutOfMemory if code == _NO_MEMORY else InferFailed
             raise kind(f"CUDA: {said} ({function})", detail=f"error {code}")
 
     def versions(self) -> dict[str, str]:
-        """Returns the release of the runtime, and the newest one that the driver can do."""
+        """Returns the release of the runtime, and the newest one that the driver supports."""
         found = {}
         for name, function in _VERSIONS.items():
             number = ctypes.c_int()
@@ -90,8 +97,7 @@ class Cuda:
         return found
 
     def count(self) -> int:
-        """Returns the number of GPUs. Raises InferFailed, which says what is wrong with the
-        driver."""
+        """Returns the number of GPUs. Raises InferFailed, describing the driver problem."""
         found = ctypes.c_int()
         self.call("cudaGetDeviceCount", ctypes.byref(found))
         return found.value
@@ -101,7 +107,7 @@ class Cuda:
         return ".".join(map(str, self._attributes(gpu, *_CAPABILITY)))
 
     def pci(self, gpu: int) -> str:
-        """Returns where the GPU is on that bus, such as ``0000:01:00.0``."""
+        """Returns the GPU's PCI address, such as ``0000:01:00.0``."""
         domain, bus, device = self._attributes(gpu, *_PCI)
         return f"{domain:04x}:{bus:02x}:{device:02x}.0"
 
@@ -114,7 +120,7 @@ class Cuda:
         return found
 
     def use(self, gpu: int) -> None:
-        """Means *gpu* in the later calls of this thread."""
+        """Selects *gpu* for this thread's later calls."""
         self.call("cudaSetDevice", gpu)
 
     def stream(self) -> int:
@@ -124,7 +130,7 @@ class Cuda:
         return int(found.value or 0)
 
     def wait(self, stream: int) -> None:
-        """Waits until all that *stream* was given has ended; the GIL is free meanwhile."""
+        """Waits until all work on *stream* has finished, with the GIL released."""
         self.call("cudaStreamSynchronize", ctypes.c_void_p(stream))
 
     def end(self, stream: int) -> None:
@@ -132,6 +138,7 @@ class Cuda:
         self.call("cudaStreamDestroy", ctypes.c_void_p(stream))
 
     def free(self, host: ctypes.c_void_p) -> None:
-        """Frees memory of a :class:`SharedArray`; at the end of the process errors are of no
-        use."""
+        """Frees the memory of a :class:`SharedArray`. Errors are ignored, since it may run at
+        process exit.
+        """
         self._library.cudaFreeHost(host)

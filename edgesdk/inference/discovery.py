@@ -20,10 +20,10 @@ DEVICES = "EDGESDK_DEVICES"
 
 @dataclass
 class BackendEntry:
-    """Describes one installed backend, whether or not it can be used.
+    """Describes one installed backend, usable or not.
 
-    origin: the distribution that brings it. backend: None where it cannot be imported, speaks
-    another API, or is not allowed; *refused* then says why.
+    *origin* is the distribution that provides it. *backend* is None if it cannot be imported, has
+    another API version, or is not allowed; *refused* then has the reason.
     """
 
     name: str
@@ -46,7 +46,7 @@ class BackendEntry:
                         False,
                         reason="package",
                         detail=f"its probe raised {type(error).__name__}: {error}",
-                        next_step=f"report this to whoever makes {self.origin}",
+                        next_step=f"report this to the maintainer of {self.origin}",
                     )
             return self._probe
 
@@ -56,9 +56,9 @@ _declared: tuple[str, ...] = ()
 
 
 def declare_devices(devices: Sequence[str]) -> None:
-    """Makes devices known that no search finds, as ``BACKEND:ADDRESS``, in place of those before.
+    """Declares devices that cannot be discovered, as ``BACKEND:ADDRESS``, replacing earlier ones.
 
-    Those of the variable ``EDGESDK_DEVICES``, with commas between them, are known too.
+    The comma-separated devices in ``EDGESDK_DEVICES`` are always included.
     """
     global _declared
     _declared = tuple(devices)
@@ -72,10 +72,10 @@ def declared_devices(backend: str) -> list[str]:
 
 
 def register_backend(backend: Backend) -> None:
-    """Makes *backend* known to this process, by its name; a second call replaces it.
+    """Registers *backend* in this process under its name, replacing any earlier registration.
 
-    For programs that embed edgesdk, and for trying things out. A package names its backend in the
-    entry-point group ``edgesdk.backends``, where every command finds it.
+    Use it in programs that embed edgesdk, and for experiments. A package should list its backend in
+    the entry-point group ``edgesdk.backends``, where every command finds it.
     """
     _registered[backend.name] = backend
 
@@ -83,9 +83,9 @@ def register_backend(backend: Backend) -> None:
 def discover() -> list[BackendEntry]:
     """Returns all installed backends by name; importing a runtime is left to ``probe``.
 
-    A backend that fails to import is listed with the reason. ``EDGESDK_BACKENDS=a,b`` allows
-    only those named, in that order of preference; no code of another is imported. Raises
-    BackendError where two distributions bring one name.
+    A backend that fails to import is listed with the reason. ``EDGESDK_BACKENDS=a,b`` allows only
+    those named, in that order of preference; no other backend's code is imported. Raises
+    BackendError where two distributions provide the same name.
     """
     points: dict[str, EntryPoint] = {}
     for point in _installed(tuple(sys.path)):
@@ -105,8 +105,8 @@ def discover() -> list[BackendEntry]:
         if name in found:
             entries.append(_load(found[name]))
         else:
-            detail = f"{ALLOW} names it, but no installed package brings it"
-            step = f"remove it from {ALLOW}, or install the package that brings it"
+            detail = f"{ALLOW} lists it, but no installed package provides it"
+            step = f"remove it from {ALLOW}, or install the package that provides it"
             entries.append(_refused(name, "", "package", detail, step))
     for name, brought in sorted(found.items()):
         if name not in allowed:
@@ -117,7 +117,7 @@ def discover() -> list[BackendEntry]:
 
 @lru_cache(maxsize=1)
 def _installed(path: tuple[str, ...]) -> tuple[EntryPoint, ...]:
-    """Reads what every package on *path* names once: that takes longer than opening a model."""
+    """Reads the entry points on *path* once, because that takes longer than opening a model."""
     return tuple(entry_points(group=GROUP))
 
 
@@ -126,8 +126,9 @@ def _refused(name: str, origin: str, reason: Reason, detail: str, step: str) -> 
 
 
 def get_backend(name: str) -> Backend:
-    """Returns the backend of that name, known to work here; raises BackendUnavailable with the
-    reason."""
+    """Returns the backend of that name, verified to work on this machine; raises BackendUnavailable
+    with the reason.
+    """
     entries = discover()
     for entry in entries:
         if entry.name == name:
@@ -142,7 +143,7 @@ def get_backend(name: str) -> Backend:
                 detail=probe.detail,
             )
     raise BackendUnavailable(
-        f"no backend is named {name!r}; installed are {', '.join(e.name for e in entries)}",
+        f"no backend is named {name!r}; installed: {', '.join(e.name for e in entries)}",
         reason="package",
         backend=name,
     )
@@ -183,10 +184,12 @@ def _load(point: EntryPoint | Backend) -> BackendEntry:
     api = getattr(backend, "api", None)
     if api != API:
         detail = f"it was written for version {api} of the backend API; this is version {API}"
-        step = f"install the release of {origin or point.value} that is made for this edgesdk"
+        step = f"install the release of {origin or point.value} that matches this edgesdk version"
         return _refused(point.name, origin, "version", detail, step)
     if not isinstance(backend, Backend):
-        detail = f"{point.value} gives a {type(backend).__name__} that lacks part of the protocol"
+        detail = (
+            f"{point.value} provides a {type(backend).__name__} that lacks part of the protocol"
+        )
         step = "run edgesdk.testing.conformance on it"
         return _refused(point.name, origin, "version", detail, step)
     return BackendEntry(point.name, origin, backend=backend)

@@ -15,7 +15,7 @@ def cores() -> int:
 
 
 def processor(root: Path = Path("/")) -> str:
-    """Returns the board's or the processor's name, as the kernel gives it."""
+    """Returns the name of the board or CPU, as reported by the kernel."""
     try:
         board = root / "proc/device-tree/model"
         if board.is_file():
@@ -35,8 +35,7 @@ def resident_bytes() -> int:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Returns user and system time of a process, and of its children that have ended; 0 if it is
-    gone."""
+    """Returns the user and system time of a process and its exited children; 0 if it is gone."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
@@ -45,12 +44,11 @@ def cpu_seconds(pid: int) -> float:
 
 
 helpers: set[int] = set()
-"""Processes that work for this one beside its capture workers: what they use is this one's use."""
+"""Helper processes, besides the capture workers, whose resource use counts towards this process."""
 
 
 def proportional_bytes(pid: int) -> int:
-    """Returns the memory of a process, what it shares divided among those who share it; 0 if it is
-    gone."""
+    """Returns a process's proportional set size (PSS) in bytes; 0 if it is gone."""
     try:
         text = Path(f"/proc/{pid}/smaps_rollup").read_text()
     except OSError:

@@ -36,15 +36,15 @@ def model_files(path: Path) -> tuple[Path, ...]:
 
 
 def sha256_of(*paths: Path) -> str:
-    """Returns the hex digest of the bytes of *paths*, one after the other.
+    """Returns the hex digest of the concatenated bytes of *paths*.
 
-    :raises ModelNotFound: a file is not there.
-    :raises ModelInvalid: it is not a regular file, or cannot be read.
+    Raises ModelNotFound if a file is missing, and ModelInvalid if it is not a regular file or
+    cannot be read.
     """
     digest = hashlib.sha256()
     try:
         for path in paths:
-            if not stat.S_ISREG(path.stat().st_mode):  # a pipe would be waited for
+            if not stat.S_ISREG(path.stat().st_mode):  # reading a pipe would block
                 raise ModelInvalid(f"{path}: not a regular file")
             with path.open("rb") as f:
                 while chunk := f.read(1 << 20):
@@ -57,24 +57,30 @@ def sha256_of(*paths: Path) -> str:
 
 
 def fingerprint(path: Path) -> str:
-    """Returns the SHA-256 of the model at *path*, hex; of an OpenVINO IR, of the .xml and then the
-    .bin.
+    """Returns the hex SHA-256 of the model at *path*; for an OpenVINO IR, of the .xml followed by
+    the .bin.
 
-    :raises ModelNotFound, ModelInvalid: as :func:`sha256_of` does.
+    Raises ModelNotFound or ModelInvalid, as :func:`sha256_of` does.
     """
     return sha256_of(*model_files(path))
 
 
 @dataclass(frozen=True, slots=True)
 class ModelFile:
-    """Describes one file that holds a model: a variant of a card, or any file by its path.
+    """Describes a model file: a variant of a card, or any file by its path.
 
-    sha256: hex digest of the file; of an OpenVINO IR, of ``.xml`` then ``.bin``. Where it is
-    given, ``prepare`` refuses a file that differs. precision: what the card says, such as
-    ``fp32``. inputs: the card's names and shapes at batch 1; they fix what the file leaves open,
-    and -1 says nothing. outputs: the card's names of outputs. Both may be empty: then the file
-    alone decides. dtypes: of the card's inputs; decode: the kind of its ``[decode]``. They are for
-    runtimes that do not open the file themselves.
+    *inputs* and *outputs* may be empty, in which case the file alone defines them. *dtypes* and
+    *decode* are for runtimes that do not open the file themselves.
+
+    Attributes:
+        sha256: The file's hex digest; for an OpenVINO IR, of ``.xml`` then ``.bin``. If it is set,
+            ``prepare`` rejects a file that differs.
+        precision: The card's precision, such as ``fp32``.
+        inputs: The card's input names and shapes at batch size 1. They fix the file's dynamic
+            dimensions; -1 leaves one unspecified.
+        outputs: The card's output names.
+        dtypes: The types of the card's inputs.
+        decode: The kind of the card's ``[decode]``.
     """
 
     path: Path
@@ -93,7 +99,9 @@ class ModelFile:
 
 
 def check_file(model: ModelFile) -> None:
-    """Raises ModelInvalid where the file cannot be read, DigestMismatch where it is another."""
+    """Raises ModelInvalid where the file cannot be read, DigestMismatch where its
+    digest differs.
+    """
     try:
         if not model.path.is_file():
             raise ModelInvalid(f"there is no model file at {model.path}")
@@ -104,18 +112,17 @@ def check_file(model: ModelFile) -> None:
     found = fingerprint(model.path) if model.sha256 else ""
     if found != model.sha256.lower():
         raise DigestMismatch(
-            f"{model.path} has SHA-256 {found[:16]}…, but {model.sha256[:16].lower()}… is "
-            "expected; pull it again, or correct the card"
+            f"{model.path} has SHA-256 {found[:16]}…, expected {model.sha256[:16].lower()}…; pull "
+            "it again, or correct the card"
         )
 
 
 def card_shapes(model: ModelFile, inputs: Sequence[Sequence[str]]) -> list[tuple[int, ...] | None]:
-    """Returns the shape that the card gives each of a file's *inputs*, None where it gives none.
+    """Returns the card's shape for each of a file's *inputs*, or None where the card has none.
 
-    inputs: the names of each, in the order of the file. A card may leave out the name of its
-    image (it is then ``""``): that is the first input which no other name means.
-
-    :raises CardError: the card names an input that the file lacks.
+    *inputs* holds the names of each input, in file order. A card may omit the name of its image
+    input (it is then ``""``), which matches the first input that no other name matches. Raises
+    CardError if the card names an input that the file lacks.
     """
     left = dict(model.inputs)
     unnamed = left.pop("", None)
@@ -141,8 +148,9 @@ def check_outputs(model: ModelFile, names: Sequence[str]) -> None:
 
 
 def check_size(path: str, name: str, shape: Sequence[int | None], item_bytes: int) -> None:
-    """Raises ModelInvalid where a tensor is larger than anything a camera feeds: a file or card
-    of a few bytes can ask for more memory than the machine has."""
+    """Raises ModelInvalid for an implausibly large tensor. A file or card of a few bytes can
+    request more memory than the machine has.
+    """
     size = math.prod(n or 1 for n in shape) * item_bytes
     if size > MAX_TENSOR_BYTES:
         raise ModelInvalid(

@@ -13,7 +13,7 @@ from edgesdk import deprecated
 class _TakesChannels(msgspec.StructMeta):
     """Accepts the deprecated call ``Quantisation(scales, zero_points, axis=0)`` too.
 
-    Further fields are no option: they would change the digests of model cards.
+    Adding fields is not possible: they would change the digests of model cards.
     """
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:

@@ -1,7 +1,7 @@
-"""Checks a session's inputs and outputs around each call of the runtime, for every backend.
+"""Validates a session's inputs and outputs around each runtime call, for every backend.
 
-:class:`CheckedSession` checks inputs, queues, counts and unloads; :func:`rows_agree` tells whether
-a model may be run in batches.
+:class:`CheckedSession` handles input checks, queueing, counters and unloading. :func:`rows_agree`
+tests whether a model can be batched.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _T = TypeVar("_T")
 
 
 class CheckedSession(ABC):
-    """Checks a session's inputs, runs as many inferences at a time as *parallel* says,
-    counts, unloads once.
+    """Is a session base class that validates inputs, limits concurrency to *parallel*, counts
+    inferences and unloads once.
 
-    A backend gives ``_run`` and ``_release``. Submitted inferences run in one thread that
-    the first ``submit`` starts; a backend that overlaps them overrides ``submit``.
+    A backend implements ``_run`` and ``_release``. Submitted inferences run on one thread, started
+    by the first ``submit``. A backend that can overlap them overrides ``submit``.
     """
 
     max_inflight = 2
@@ -59,15 +59,16 @@ class CheckedSession(ABC):
 
     @abstractmethod
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
-        """One inference on checked inputs (C-contiguous, canonical names); outputs are new arrays.
+        """Runs one inference on validated inputs (C-contiguous, canonical names) and returns new
+        arrays.
 
-        Called by as many threads at a time as *parallel* says. Raises EdgeError; anything else
-        becomes InferFailed.
+        Up to *parallel* threads call it at once. Exceptions other than EdgeError become
+        InferFailed.
         """
 
     @abstractmethod
     def _release(self) -> None:
-        """Drops everything of the runtime's; called once."""
+        """Releases all runtime resources; called once."""
 
     def describe(self) -> IOSpec:
         return self._spec
@@ -121,13 +122,13 @@ class CheckedSession(ABC):
             thread = self._thread
         if thread is not None and thread is not threading.current_thread():
             thread.join()
-        for _ in range(self._parallel):  # after the inferences that run
+        for _ in range(self._parallel):  # waits for running inferences
             self._places.acquire()
         self._release()
         self._places.release(self._parallel)
 
     def _end_queue(self) -> None:
-        """Tells the session's thread to end after what was submitted."""
+        """Stops the session's thread after the submitted inferences."""
         self._pending.put(None)
 
     def _serve(self) -> None:
@@ -167,7 +168,7 @@ class CheckedSession(ABC):
             return outputs
 
     def _count(self, batch: int = 0, busy_ns: int = 0) -> None:
-        """Counts an inference of *batch* rows; one that failed has none."""
+        """Counts an inference of *batch* rows. A failed inference has 0 rows."""
         with self._counts:
             was = self._stats
             self._stats = Stats(
@@ -182,7 +183,7 @@ class CheckedSession(ABC):
 
 
 class RenewableSession:
-    """Wraps a session that can be loaded anew: on a device that was lost and is back. Thread-safe.
+    """Wraps a session that can be reloaded after its device recovers. Thread-safe.
 
     *load* returns a new session of the same model.
     """
@@ -193,11 +194,11 @@ class RenewableSession:
         self.describe, self.stats = session.describe, session.stats
 
     def renew(self) -> None:
-        """Replaces the session. Raises what loading does; then the old one stays."""
+        """Replaces the session. If loading raises an exception, the old session remains."""
         old, new = self._session, self._load()
         self._session = new
         self.describe, self.stats = new.describe, new.stats
-        # It may hang, as the device did.
+        # Unloading may hang, as the device did.
         threading.Thread(target=old.unload, name="unload", daemon=True).start()
 
     def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Tensors:
@@ -239,7 +240,7 @@ class InputChecker:
     def check(self, inputs: Mapping[str, NDArray[Any]]) -> tuple[Tensors, int]:
         """Returns the inputs by canonical name, C-contiguous, and their batch size.
 
-        Raises InputMismatch, which names input, what came and what is wanted.
+        Raises InputMismatch, naming the input and its actual and expected values.
         """
         found: Tensors = {}
         batch = 0
@@ -249,7 +250,7 @@ class InputChecker:
                 raise self._error(f"no input is named {name!r}; the model has {self._listing()}")
             if not isinstance(array, np.ndarray):
                 raise self._error(
-                    f"input {name!r} is a {type(array).__name__}; a numpy array is wanted"
+                    f"input {name!r} is a {type(array).__name__}; expected a numpy array"
                 )
             if array.dtype != self._dtypes[spec.name]:
                 raise self._error(f"input {name!r} is {array.dtype}; the model takes {spec.dtype}")
@@ -280,8 +281,8 @@ class InputChecker:
             if count in self._spec.batches:
                 return count
             raise self._error(
-                f"input {spec.name!r} is a batch of {count}; "
-                f"this session runs batches of {_words(self._spec.batches)}"
+                f"input {spec.name!r} is a batch of {count}; this session supports batches of "
+                f"{_words(self._spec.batches)}"
             )
         raise self._error(
             f"input {spec.name!r} has shape {list(shape)}; the model takes "
@@ -303,8 +304,9 @@ def _words(numbers: tuple[int, ...]) -> str:
 
 
 def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) -> list[Tensors]:
-    """Makes *count* different inputs at batch 1: smooth blobs over noise, in the range of the
-    dtype."""
+    """Generates *count* different inputs at batch size 1: smooth blobs over noise, in the range of
+    the dtype.
+    """
     rng = np.random.default_rng(seed)
     made: list[Tensors] = []
     for _ in range(count):
@@ -313,7 +315,8 @@ def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) ->
             shape = tuple(n or 1 for n in spec.shape)
             dtype = np.dtype(spec.dtype)
             noise = rng.random(shape, np.float32)
-            # A gradient of its own for each sample, since pure noise looks alike to a network.
+            # Each sample gets a different gradient, because a network responds alike to all pure
+            # noise.
             ramp = np.linspace(rng.random(), rng.random(), max(noise.size, 1), dtype=np.float32)
             mixed = 0.5 * noise + 0.5 * ramp.reshape(shape)
             if dtype.kind == "f":
@@ -331,11 +334,12 @@ def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) ->
 def rows_agree(
     inputs: tuple[TensorSpec, ...], single: Run, together: Run, batch: int, same: Same | None = None
 ) -> bool:
-    """Says whether *together* gives each row of a batch what *single* gives it alone.
+    """Returns whether *together* produces the same result for each row of a batch as *single* does
+    for that row alone.
 
-    A runtime may accept a batch and still mix its rows: a Reshape with -1 swallows axis 0, a
-    post-processing operator looks at row 0 only. So no batch size is used before it was tried.
-    same: compares two outputs; default :func:`close`.
+    A runtime may accept a batch and still mix its rows: a Reshape with -1 absorbs axis 0, or a
+    post-processing operator reads only row 0. Every batch size is therefore tested before use.
+    *same* compares two outputs, by default with :func:`close`.
     """
     same = same or close
     if any(not s.shape or s.shape[0] is None for s in inputs):
@@ -359,8 +363,9 @@ def rows_agree(
 
 
 def close(a: NDArray[Any], b: NDArray[Any]) -> bool:
-    """Returns whether two outputs are equal up to what another order of summation changes; integers
-    by one step."""
+    """Returns whether two outputs are equal within the error of a different summation order.
+    Integers may differ by one.
+    """
     if a.shape != b.shape:
         return False
     if a.dtype.kind in "iu":

@@ -1,9 +1,9 @@
-"""Runs sessions in a process of their own: for runtimes that abort, hang or hold the GIL.
+"""Runs sessions in a separate process, for runtimes that abort, hang or hold the GIL.
 
-:class:`Worker` is the parent's side, one a device; :func:`main` the child's. They speak by a pair
-of sockets that nobody else has. A child that dies or does not answer costs its sessions, never the
-node: they raise WorkerCrashed or DeviceLost, and whoever loads them again gets a new child.
-:class:`WorkerBackend` is the base of backends whose devices all have one.
+:class:`Worker` is the parent's side, one per device, and :func:`main` is the child's. They
+communicate over a private socket pair. If the child dies or stops responding, its sessions raise
+WorkerCrashed or DeviceLost and the node keeps running; the next load starts a new child.
+:class:`WorkerBackend` is the base class of backends that use a worker for every device.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ Load = Callable[[Artifact, str, LoadOptions], Session]
 
 
 class Worker:
-    """Runs one child process, which ends with its last session or this process. Thread-safe.
+    """Runs one child process, which exits with its last session or with this process. Thread-safe.
 
-    *name* says whose it is, in errors.
+    *name* identifies it in error messages.
     """
 
     def __init__(self, name: str) -> None:
@@ -70,27 +70,28 @@ class Worker:
                 stdin=subprocess.DEVNULL,
                 stdout=self._words,
                 stderr=self._words,
-                start_new_session=True,  # Ctrl-C is the parent's
+                start_new_session=True,  # the parent handles Ctrl-C
             )
         self._connection = Connection(ours.detach())
 
     @property
     def alive(self) -> bool:
-        """Returns whether it may be asked."""
+        """Returns whether the child can accept calls."""
         return self._process.poll() is None and not self._connection.closed
 
     def call(self, function: str, *arguments: Any, seconds: float) -> Any:
-        """Returns what the child's *function*, ``module:name``, does; raises its errors.
+        """Calls *function* (``module:name``) in the child, and returns its result or raises its
+        error.
 
-        Raises WorkerCrashed where the child died of it, and DeviceLost where it did not answer
-        within *seconds*: then it is killed.
+        Raises WorkerCrashed if the child dies. If it does not respond within *seconds*, it is
+        killed and DeviceLost is raised.
         """
         with self._lock:
             try:
                 self._connection.send((function, arguments))
                 if not self._connection.poll(seconds):
                     self._kill()
-                    raise DeviceLost(f"{self._name} did not answer within {seconds:g} s")
+                    raise DeviceLost(f"{self._name} did not respond within {seconds:g} s")
                 error, result = self._connection.recv()
             except (OSError, EOFError) as gone:
                 self._kill()
@@ -115,15 +116,15 @@ class Worker:
     def _kill(self) -> None:
         self._connection.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(0.5)  # it ends by itself once the connection is closed
+            self._process.wait(0.5)  # it exits once the connection is closed
         self._process.kill()
         self._process.wait()
 
     def _end(self) -> str:
         code = self._process.returncode
         if code is not None and code < 0:
-            return f"was ended by {signal.Signals(-code).name}"
-        return f"ended with {code}"
+            return f"was terminated by {signal.Signals(-code).name}"
+        return f"exited with code {code}"
 
     def _last_words(self) -> str:
         size = self._words.seek(0, os.SEEK_END)
@@ -172,12 +173,17 @@ class WorkerSession(CheckedSession):
 
 
 class WorkerBackend(BaseBackend):
-    """Forms the base of backends that give each device a process for all models. Thread-safe.
+    """Is the base class of backends that run all models of a device in one worker process.
+    Thread-safe.
 
-    That process calls functions of the subclass's module: ``versions()`` returns those of the parts
-    that matter together, the runtime's first; ``listed()`` name, kind and description of each
-    device; ``load_here(artifact, device, options)`` a session. *chip* is what people call a device,
-    *package* the Python package that is needed, if any, *install* the step where it is missing.
+    The worker calls these functions in the subclass's module:
+
+    - ``versions()`` returns the versions of all components that must be compatible, runtime first.
+    - ``listed()`` returns the name, kind and description of each device.
+    - ``load_here(artifact, device, options)`` returns a session.
+
+    *chip* is the display name of the device type. *package* is the required Python package, if any,
+    and *install* the instruction to show if it is missing.
     """
 
     chip: str
@@ -195,14 +201,14 @@ class WorkerBackend(BaseBackend):
 
     def probe(self) -> Probe:
         if self.package and find_spec(self.package) is None:
-            detail = f"the package {self.package} is not here; a {self.chip} needs it"
+            detail = f"the package {self.package} is not installed; a {self.chip} needs it"
             return Probe(False, "", "package", detail, self.install)
         try:
             versions: dict[str, str] = self.ask("versions")
         except BackendError as error:
             return Probe(False, "", "library", str(error), self.install)
         self._version = next(iter(versions.values()))
-        return Probe(True, self._version, detail=f"no {self.chip} is seen", versions=versions)
+        return Probe(True, self._version, detail=f"no {self.chip} was found", versions=versions)
 
     def version(self) -> str:
         return self._version or self.probe().version
@@ -225,11 +231,11 @@ class WorkerBackend(BaseBackend):
         return WorkerSession(worker, self._here("load_here"), artifact, self.address(device), one)
 
     def address(self, device: str) -> str:
-        """Returns *device* as ``load_here`` is told it."""
+        """Returns *device* in the form that ``load_here`` receives."""
         return device
 
     def ask(self, function: str) -> Any:
-        """Returns what *function* of the module does in a process of its own."""
+        """Calls the module's *function* in a separate process, and returns its result."""
         worker = Worker(f"{self.name}'s runtime")
         worker.join()
         try:
@@ -242,24 +248,24 @@ class WorkerBackend(BaseBackend):
 
 
 def evidence(version: str) -> Literal["real", "stand-in"]:
-    """Returns whether a runtime of that *version* is real: a stand-in says there what it is."""
+    """Returns the evidence level of a runtime. A mock identifies itself in its *version*."""
     return "stand-in" if "stand-in" in version else "real"
 
 
-# From here on, the child's side.
+# The following functions run in the child.
 
 _sessions: dict[int, Session] = {}
 
 
 def named(function: str) -> Callable[..., Any]:
-    """Returns the function that ``module:name`` means."""
+    """Returns the function that ``module:name`` refers to."""
     module, _, name = function.partition(":")
     found: Callable[..., Any] = getattr(importlib.import_module(module), name)
     return found
 
 
 def load(function: str, artifact: Artifact, device: str, options: LoadOptions) -> Any:
-    """Loads a session in the child; returns its number and what it is."""
+    """Loads a session in the child; returns its number and its description."""
     session: Session = named(function)(artifact, device, options)
     number = max(_sessions, default=0) + 1
     _sessions[number] = session
@@ -277,7 +283,7 @@ def unload(number: int) -> None:
 
 
 def _portable(error: EdgeError) -> EdgeError:
-    """Returns *error*, or its words where its class cannot be sent."""
+    """Returns *error*, or a substitute with its message if its class cannot be sent."""
     try:
         found: EdgeError = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
         return found
@@ -286,7 +292,7 @@ def _portable(error: EdgeError) -> EdgeError:
 
 
 def main(descriptor: int) -> None:
-    """Answers the parent until it closes the connection or dies."""
+    """Serves the parent's calls until it closes the connection or dies."""
     connection = Connection(descriptor)
     with contextlib.suppress(EOFError, OSError):
         while True:

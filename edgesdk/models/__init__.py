@@ -1,7 +1,7 @@
-"""Reads model cards, gets the models' files, and turns frames into tensors and tensors into values.
+"""Reads model cards, fetches model files, and converts frames to tensors and tensors to values.
 
-:class:`ModelRegistry` finds a :class:`ModelCard` by reference; a :class:`Codec` encodes frames for
-one of its variants and decodes what the backend returns.
+:class:`ModelRegistry` finds a :class:`ModelCard` by reference. A :class:`Codec` encodes frames for
+one of its variants and decodes the backend's outputs.
 """
 
 from __future__ import annotations

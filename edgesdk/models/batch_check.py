@@ -1,4 +1,4 @@
-"""Validates batch sizes on images for which a model gives a result.
+"""Validates batch sizes on images for which a model returns a result.
 
 A backend tries each size on noise (:func:`edgesdk.inference.session.rows_agree`). A detector finds
 nothing in noise, so that check passes for an export whose NMS handles only the first image.
@@ -55,8 +55,9 @@ def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, 
     probes = _choose_probes(codec, run)
     if probes is None:
         log.info(
-            "%s runs without batching: it gives no result for any test image, so batches cannot "
-            "be validated; to enable them, set golden.input in its card to an image with objects",
+            "%s runs without batching: it returns no result for any test image, so batches "
+            "cannot be validated; to enable them, set golden.input in its card to an image with "
+            "objects",
             codec.card.name,
         )
         return valid
@@ -69,8 +70,8 @@ def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, 
                 valid[size] = all(identical for _, identical in verdicts)
     if wrong := [size for size in larger if size not in valid]:
         log.warning(
-            "%s runs without batches of %s: an image gets another result in a batch than alone; "
-            "to enable them, export the model without built-in NMS",
+            "%s runs without batches of %s: batched results differ from single-image results; to "
+            "enable them, export the model without built-in NMS",
             codec.card.name,
             ", ".join(map(str, wrong)),
         )

@@ -1,8 +1,8 @@
-"""Loads and checks model cards.
+"""Loads and validates model cards.
 
 A :class:`ModelCard` is immutable and may be shared between threads. Its :attr:`~ModelCard.digest`
-says what the model does (task, bytes, preprocessing, decoding, labels), not where it lies: two
-copies of a card in two directories have one digest.
+covers the model's behaviour (task, bytes, preprocessing, decoding, labels) but not its location, so
+copies of a card in different directories have the same digest.
 """
 
 from __future__ import annotations
@@ -164,12 +164,12 @@ class ModelCard:
         path = self.file_of(variant)
         way = f"; run: edgesdk models pull {self.name}" if variant.source else ""
         if not path.exists():
-            raise ModelNotFound(f"{self.name}: {path} is not there{way}")
+            raise ModelNotFound(f"{self.name}: {path} is missing{way}")
         found = fingerprint(path)
         if variant.sha256 and found != variant.sha256.lower():
             raise DigestMismatch(
-                f"{self.name}: {path} has sha256 {found}, its card says {variant.sha256.lower()}: "
-                f"the file is damaged or another version{way}"
+                f"{self.name}: {path} has sha256 {found}, but its card specifies "
+                f"{variant.sha256.lower()}: the file is damaged or a different version{way}"
             )
         return found
 
@@ -223,7 +223,7 @@ def at_size(card: ModelCard, width: int, height: int) -> ModelCard:
     """Returns *card* with another size of its image input; whether its file takes that is seen when
     it is loaded. Raises CardError where it has none."""
     if card.document.backbone is not None:
-        raise CardError(f"{card.path}: it takes the outputs of another model, not pictures")
+        raise CardError(f"{card.path}: it takes the outputs of another model, not images")
     sides = {"H": height, "W": width}
 
     def resized(inputs: tuple[InputTensor, ...] | None) -> Any:
@@ -292,11 +292,11 @@ def _decode_of(doc: CardDocument, mistakes: Mistakes) -> Decode:
     if doc.decode is not None:
         task = _TASK_OF.get(type(doc.decode), "detect")
         if task != doc.task and doc.task != "raw":
-            text = f'this kind of decoding gives the task "{task}", but the card says "{doc.task}"'
+            text = f'this decoder is for the task "{task}", but the card specifies "{doc.task}"'
             _add(mistakes, ("decode", "kind"), text)
         return doc.decode
     if doc.task == "detect":
-        _add(mistakes, (), '[decode] is missing: task = "detect" has to say how boxes are decoded')
+        _add(mistakes, (), '[decode] is missing: task = "detect" requires a box decoder')
     defaults: dict[str, Decode] = {"classify": Classify(), "embed": Embed()}
     return defaults.get(doc.task, Raw())
 
@@ -307,7 +307,7 @@ def path_problem(text: str) -> str | None:
     path = PurePosixPath(text)
     if text and "\0" not in text and not path.is_absolute() and ".." not in path.parts:
         return None
-    expected = "a path inside the card's directory, relative to it (a symbolic link will do)"
+    expected = "a path inside the card's directory, relative to it (a symbolic link is allowed)"
     return f"{text!r}: expected {expected}"
 
 
@@ -334,16 +334,19 @@ def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, 
         return
     if is_head:
         if not spec.name or min(spec.shape[1:], default=1) < 1:
-            yield "", "what a backbone gives needs its name, and only the batch may be -1"
+            yield (
+                "",
+                "an input from a backbone needs its name, and only the batch dimension may be -1",
+            )
         return
     if spec.output is not None:
-        yield "output", "an output of which model? Name it as the backbone"
+        yield "output", "this input is another model's output; name that model as the backbone"
     layout, channels, shape = layout_of(spec), spec.channels, list(spec.shape)
     if len(shape) not in (3, 4):
         text = "an image has 4 dimensions, such as [1, 300, 300, 3], or 3 without a batch"
         yield "shape", f"{shape}: {text}"
     elif layout is None:
-        text = f"neither NHWC nor NCHW with {channels} channels ({spec.colour}); say layout"
+        text = f"neither NHWC nor NCHW with {channels} channels ({spec.colour}); set layout"
         yield "shape", f"{shape}: {text}"
     elif shape[layout.index("C") - 4] != channels:
         at = layout.index("C") - 4 + len(shape)
@@ -354,9 +357,12 @@ def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, 
         yield "shape", f"{shape}: {text}"
     for key, value in (("mean", spec.mean), ("scale", spec.scale)):
         if isinstance(value, tuple) and len(value) != channels:
-            yield key, f"{list(value)}: expected {channels} numbers, one a channel of {spec.colour}"
+            yield (
+                key,
+                f"{list(value)}: expected {channels} numbers, one per channel of {spec.colour}",
+            )
     if 0 in (spec.scale if isinstance(spec.scale, tuple) else (spec.scale,)):
-        yield "scale", "0: pixels are divided by it"
+        yield "scale", "must not be 0: pixel values are divided by it"
     if spec.dtype in ("int32", "int64"):
         yield "dtype", f"{spec.dtype!r}: an image is uint8, int8, float16 or float32"
     if spec.quantisation is not None and spec.dtype not in ("uint8", "int8"):
@@ -391,7 +397,7 @@ def _role_problems(decode: Decode, outputs: Outputs) -> Iterator[tuple[str, str]
     for role, said in outputs.items():
         name = said.name if isinstance(said, OutputTensor) else said
         if role not in known:
-            yield role, f"this kind of decoding has no such role; it has {', '.join(known)}"
+            yield role, f"this decoder has no such role; it has {', '.join(known)}"
         elif name in names:
             yield role, f"{name!r} is already the role {names[name]!r}"
         names[name] = role
@@ -421,7 +427,7 @@ def _labels_of(
         except (CardError, ConfigError) as e:
             _add(mistakes, ("labels_file",), f"{doc.labels_file!r}: {e}")
     if heads and (labels or doc.task != "classify"):
-        text = "a list of labels a head is for classifiers, and then every head has one"
+        text = "per-head label lists are for classifiers only, and every head needs one"
         _add(mistakes, ("labels",), text)
     for i, name in (item for table in (labels, *heads.values()) for item in table.items()):
         if len(name) > MAX_LABEL_LENGTH or not name.isprintable():

@@ -1,4 +1,6 @@
-"""Writes a card for a bare model file, from what a runtime and the exporter's metadata say."""
+"""Drafts a card for a bare model file, from the runtime's description and the
+exporter's metadata.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,9 @@ def write_draft(model: Path) -> tuple[Path, Draft]:
         with target.open("x", encoding="utf-8") as f:
             f.write(draft.text)
     except OSError as e:
-        raise CardError(f"{target} cannot be written ({e.strerror}); write a card yourself") from e
+        raise CardError(
+            f"{target} cannot be written ({e.strerror}); write the card manually"
+        ) from e
     return target, draft
 
 
@@ -81,7 +85,7 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
     """The model in the first backend that loads it, and the names of all that read such files."""
     with file.path.open("rb") as f:
         if f.read(8) == b"version ":
-            raise ModelInvalid(f"{file.path} is a pointer of Git LFS; run: git lfs pull")
+            raise ModelInvalid(f"{file.path} is a Git LFS pointer; run: git lfs pull")
     able: list[Backend] = []
     away, unfit = [], []
     for entry in discover():
@@ -98,14 +102,17 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
         raise ModelInvalid("; ".join(unfit))
     if not able:
         name = file.path.name
-        text = f"{file.path}: neither a card (.toml, .json) nor a model that a backend here reads"
+        text = (
+            f"{file.path}: neither a card (.toml, .json) nor a model that an installed backend "
+            "can read"
+        )
         if file.path.suffix.lower() in (".hef", ".rknn"):
             text += f"; not available: {', '.join(away)}"
         else:
             text += " (.onnx, .xml, .tflite, .pb); most frameworks can export ONNX"
         if file.path.suffix.lower() in (".onnx", ".tflite", ".xml", ".pb"):
             raise BackendUnavailable(
-                f"no backend here reads {name}; see: edgesdk doctor", reason="package"
+                f"no installed backend reads {name}; see: edgesdk doctor", reason="package"
             )
         raise ModelInvalid(text)
     errors: list[EdgeError] = []
@@ -122,8 +129,8 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
         return session, names
     if file.path.name.endswith(_EDGE_TPU) and "coral" not in [b.name for b in able]:
         raise BackendUnavailable(
-            f"{file.path.name} is compiled for an Edge TPU, and none works here; "
-            "see: edgesdk doctor",
+            f"{file.path.name} is compiled for an Edge TPU, and none is available; see: edgesdk "
+            "doctor",
             reason="library",
         )
     raise errors[0]
@@ -153,7 +160,7 @@ class _Drafting:
         name = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("-._") or "model"
         precision = _PRECISIONS.get(self._spec.precision, self._spec.precision)
         lines = [
-            f"# What {path.name} says of itself. Check it, then: edgesdk models verify {name}",
+            f"# Drafted from {path.name}. Check it, then run: edgesdk models verify {name}",
             "schema = 1",
             f"name = {_toml(name)}",
             f"task = {_toml(decoding.task)}",
@@ -228,7 +235,7 @@ class _Drafting:
         if is_open and not self._facts.size and not self._facts.yolo:
             width, height = self._size()
             self._doubtful.append(
-                f"inputs.shape (the file takes any size; {width} x {height} is written)"
+                f"inputs.shape (the file accepts any size; {width} x {height} is assumed)"
             )
         return found
 
@@ -299,7 +306,7 @@ class _Drafting:
                 return [f"labels = {_toml(list(labels.values()))}"]
             return [f"labels = {{ {', '.join(f'{i} = {_toml(n)}' for i, n in labels.items())} }}"]
         if decoding.task in ("detect", "classify"):
-            text = "labels (the file has none; without them classes are called by number)"
+            text = "labels (the file has none; without them classes are named by number)"
             self._doubtful.append(text)
         return []
 
@@ -307,7 +314,7 @@ class _Drafting:
         tensors, facts, image = self._spec.inputs, self._facts, self._image
         if image is None:
             told = ", ".join(f"{t.name!r} {list(t.shape)}" for t in tensors) or "nothing"
-            self._lacking.append(f"inputs (the file says {told}; an image is expected)")
+            self._lacking.append(f"inputs (the file declares {told}; an image is expected)")
             return ["[[inputs]]", "shape = []", ""]
         yolo = decoding.kind.startswith("yolo") or facts.yolo
         pixels = decoding.pixels
@@ -377,8 +384,8 @@ class _Drafting:
         else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
             usual = [f"mean = {_toml(_IMAGENET[0])}", f"scale = {_toml(_IMAGENET[1])}"]
         self._doubtful.append(
-            "inputs.mean and scale (the file has none, and what is usual is written; if little is "
-            "found, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
+            "inputs.mean and scale (the file has none, so common values are assumed; if few "
+            "objects are detected, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
         )
         return usual
 

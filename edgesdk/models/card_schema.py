@@ -1,8 +1,8 @@
-"""Defines the keys of a model card: what a user may write, with its defaults.
+"""Defines the keys of a model card and their defaults.
 
-These types are the public schema (``docs/schemas/model-card.json`` is generated from
-:class:`CardDocument`). They hold what the file says and nothing else; :mod:`edgesdk.models.card`
-turns a document into a :class:`~edgesdk.models.card.ModelCard` that can be used.
+These types are the public schema: ``docs/schemas/model-card.json`` is generated from
+:class:`CardDocument`. They hold only the file's content. :mod:`edgesdk.models.card` turns a
+document into a usable :class:`~edgesdk.models.card.ModelCard`.
 """
 
 from __future__ import annotations

@@ -49,19 +49,19 @@ log = logging.getLogger(__name__)
 
 
 class Codec:
-    """Encodes batches of images for, and decodes outputs of, one variant of a model.
+    """Encodes batches of images for one variant of a model, and decodes its outputs.
 
-    spec: what its session says of itself. The model's types, names and quantisation are then the
-    runtime's, whatever the card says of them. Without it pictures can be made for a session that is
-    elsewhere.
+    *spec* is the session's description; its types, names and quantisation override the card's.
+    Without it, the codec can prepare images for a session on another node. Raises CardError if the
+    card does not match the model.
 
-    size: width and height of the image input. batch: the card's; 1 where it is dynamic. features:
-    what encodes the outputs of the model's backbone, None if it looks at pictures. picture_bytes:
-    of what shrink() makes of one image. form: a u32 of all that shrink() goes by: codecs of equal
-    forms take each other's pictures. Of two variants of a card with inputs of their own it may
-    differ.
-
-    :raises CardError: the card does not fit the model.
+    Attributes:
+        size: The width and height of the image input.
+        batch: The card's batch size; 1 if it is dynamic.
+        features: Encodes the backbone's outputs; None for a model that takes images.
+        picture_bytes: The size of one image after shrink().
+        form: A u32 hash of the settings of shrink(). Codecs with equal forms accept each other's
+            images. It can differ between variants that define their own inputs.
     """
 
     size: tuple[int, int]
@@ -79,7 +79,9 @@ class Codec:
         self.variant = variant
         images = [said for said in inputs if said.constant is None]
         if len(images) != 1 and (not images or card.document.backbone is None):
-            raise CardError(f"{card.path}: a model has one image input, this card {len(images)}")
+            raise CardError(
+                f"{card.path}: a model needs exactly one image input; this card has {len(images)}"
+            )
         self.input = images[0]
         self._constants = [said for said in inputs if said.constant is not None]
         self.features = None if card.document.backbone is None else FeatureEncoder(card, images)
@@ -106,20 +108,19 @@ class Codec:
 
     @property
     def inferred(self) -> Mapping[str, str]:
-        """Returns the outputs by role that the card left out."""
+        """Returns the outputs whose roles were inferred because the card omits them, by role."""
         return self._binding.inferred if self._binding else {}
 
     def encode(
         self, images: Sequence[Image], batch: int | None = None
     ) -> tuple[dict[str, NDArray[Any]], list[Geometry]]:
-        """Returns the input tensors by name for *images*, and what decode() needs to find the way
-        back.
+        """Returns the input tensors by name for *images*, and the geometries that decode() needs.
 
-        images: (pixels uint8, their colour ``BGR``, ``RGB``, ``GRAY``, ``NV12`` or ``I420``, and
-        a box x1, y1, x2, y2 in the frame's pixels to look at, or None for all of it); or what
-        shrink() made of one. A head takes what its backbone gave for each.
-        batch: how many images the tensor holds; default as many as there are. Rows without an
-        image are zero.
+        Args:
+            images: Results of shrink(), or tuples of uint8 pixels, their colour (``BGR``, ``RGB``,
+                ``GRAY``, ``NV12`` or ``I420``) and a box x1, y1, x2, y2 in frame pixels (None for
+                the whole frame). A head takes its backbone's outputs for each image.
+            batch: The tensor's batch size, by default the number of images. Unused rows are zero.
         """
         n = len(images) if batch is None else batch
         if not 0 < len(images) <= n:
@@ -136,17 +137,16 @@ class Codec:
         return feeds, geometries
 
     def shrink(self, images: Sequence[Image]) -> list[ResizedImage]:
-        """Crops and resizes *images* and brings them to the model's colour, with nothing done to
-        their values.
+        """Crops and resizes *images* and converts them to the model's colour, without normalising.
 
-        encode() makes the same bytes of them as of the images themselves, here and on any machine
-        with this card. They do not refer to the images' pixels.
+        encode() produces the same bytes from the results as from the originals, on any machine with
+        this card. The results do not reference the original pixels.
         """
         small: list[ResizedImage] = self._encoder.shrink(images)
         return small
 
     def check(self, image: NDArray[Any]) -> None:
-        """:raises InputMismatch: *image* is not as shrink() makes them, in shape and dtype."""
+        """Raises InputMismatch unless *image* has the shape and dtype that shrink() produces."""
         self._encoder.check(image)
 
     def decode(
@@ -157,11 +157,10 @@ class Codec:
         score: float | None = None,
         iou: float | None = None,
     ) -> list[Value]:
-        """Returns one value an image, in the order of encode()'s images.
+        """Returns one value per image, in the order passed to encode().
 
-        score, iou: thresholds in place of the card's. Outputs are read, never kept.
-
-        :raises ModelInvalid: an output of the card is missing, or has a shape that cannot be.
+        *score* and *iou* override the card's thresholds. The outputs are read but not retained.
+        Raises ModelInvalid if one of the card's outputs is missing or has an invalid shape.
         """
         roles = self.by_role(outputs)
         decode = self.card.decode
@@ -195,10 +194,10 @@ class Codec:
         return self._binding
 
     def by_role(self, outputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """Returns the outputs by role instead of name, all of them where there are no roles;
-        quantised ones as float32.
+        """Returns the outputs by role, or all of them by name if there are no roles. Quantised
+        outputs are converted to float32.
 
-        :raises ModelInvalid: an output of the card is missing.
+        Raises ModelInvalid if one of the card's outputs is missing.
         """
         if self._binding is None:
             self._binding = self._bind(outputs, {})
@@ -206,17 +205,17 @@ class Codec:
         for role, name in self._binding.names.items():
             if name not in outputs:
                 raise ModelInvalid(
-                    f"{self.card.name}: the runtime gave no output {name!r}, "
-                    f"but {', '.join(map(repr, outputs))}"
+                    f"{self.card.name}: the runtime returned no output {name!r}, only "
+                    f"{', '.join(map(repr, outputs))}"
                 )
             roles[role] = real_values(outputs[name], self._binding.quantisation.get(role))
         return roles or dict(outputs)
 
     def _bind(self, tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> Binding:
-        """Binds roles to *tensors*, and holds their shapes against the card."""
+        """Binds roles to *tensors*, and checks their shapes against the card."""
         binding = bind_outputs(self.card, self.variant, tensors)
         for role, name in binding.inferred.items():
-            log.info("%s: output %r plays the role %r (inferred)", self.card.name, name, role)
+            log.info("%s: output %r has the role %r (inferred)", self.card.name, name, role)
         shapes = {role: tuple(tensors[name].shape) for role, name in binding.names.items()}
         self._check_labels(shapes, int(metadata.get("num_classes", 0)))
         if self._detector is not None:
@@ -228,13 +227,15 @@ class Codec:
         return binding
 
     def _check_labels(self, shapes: Mapping[str, tuple[int | None, ...]], thinned: int) -> None:
-        """Raises CardError where the card's labels cannot be those of a model with outputs of
-        *shapes*, by role; thinned: the classes that its post-processing knows, 0 for unknown."""
+        """Raises CardError if the card's labels do not fit outputs of *shapes*, given by role.
+
+        *thinned* is the class count of the model's built-in NMS, or 0 if unknown.
+        """
         decode = self.card.decode
         if isinstance(decode, Classify):
             for role, shape in shapes.items():
                 count = math.prod(d or 0 for d in shape[1:])
-                if count == 1:  # a batch of single numbers is one image's row
+                if count == 1:  # a 1-D output is one image's row
                     count = shape[0] or 0
                 labels = self.card.heads.get(role, self.card.labels)
                 self._require_count(labels, {1, 2} if count == 1 else {count} - {0}, role)
@@ -247,7 +248,7 @@ class Codec:
                 counts |= {c - 1 for c in counts}
         elif isinstance(decode, YoloV5 | YoloV8 | YoloX) and "predictions" in shapes:
             fixed = (4 if isinstance(decode, YoloV8) else 5) + getattr(decode, "extra", 0)
-            # boxes and columns may be transposed: one of the two is right if the labels fit it
+            # boxes and columns may be transposed, so the labels may fit either dimension
             counts = {d - fixed for d in shapes["predictions"][-2:] if d and d > fixed}
         elif isinstance(decode, TflitePostprocess | DetectionOutput) and thinned:
             counts = {thinned, thinned - 1}
@@ -267,11 +268,14 @@ class Codec:
             told = f"{len(labels)} names" if listed else f"the id {max(labels)}"
             raise CardError(
                 f"{self.card.path}: {self.card.document.labels_file or key} has {told}, but the "
-                f"model has {likely or min(counts)} classes: is it another model's?"
+                f"model has {likely or min(counts)} classes: do the labels belong to another "
+                "model?"
             )
 
     def _name_of(self, label_id: int) -> str:
-        """The label, or the number of a class that has none: said once, if others have one."""
+        """Returns a class's label, or its number if it has none. Warns once if other classes have
+        labels.
+        """
         name = self._labels.get(label_id)
         if name:
             return name
@@ -307,7 +311,7 @@ class Codec:
 
 
 def _as_decoded(card: ModelCard, variant: Variant) -> tuple[ModelCard, Variant]:
-    """The card and variant of a model whose runtime makes boxes of its outputs by itself."""
+    """Returns the card and variant for a model whose runtime decodes the boxes itself."""
     said = card.decode
     assert not isinstance(said, Classify | Embed | Raw)
     thinned = TflitePostprocess(said.score, said.max_detections, said.class_offset, said.ignore)
@@ -315,9 +319,9 @@ def _as_decoded(card: ModelCard, variant: Variant) -> tuple[ModelCard, Variant]:
 
 
 def _as_taken(card: ModelCard, said: InputTensor, tensors: Sequence[TensorSpec]) -> InputTensor:
-    """The card's input with the name, type and quantisation that the runtime has for it.
+    """Returns the card's input with the runtime's name, type and quantisation.
 
-    An OpenVINO IR of version 10 says FP16 and takes float32, for instance.
+    For example, an OpenVINO IR of version 10 declares FP16 but takes float32.
     """
     named = [t for t in tensors if said.name in (t.name, *t.aliases)]
     others = {other.name for v in card.variants for other in card.inputs_of(v) if other.name}
@@ -332,11 +336,14 @@ def _as_taken(card: ModelCard, said: InputTensor, tensors: Sequence[TensorSpec])
     scaled = said.mean is not None or said.scale is not None
     if said.constant is None and taken.dtype != said.dtype:
         if not whole and not taken.dtype.startswith("float"):
-            raise CardError(f"{card.path}: the input {taken.name!r} is {taken.dtype}: no image")
+            raise CardError(
+                f"{card.path}: the input {taken.name!r} has type {taken.dtype}, which is not an "
+                "image type"
+            )
         if whole and scaled and quantisation is None:
             raise CardError(
-                f"{card.path}: inputs: the model takes {taken.dtype}, pixels as they are; "
-                "leave out mean and scale"
+                f"{card.path}: inputs: the model takes unnormalised {taken.dtype} pixels; remove "
+                "mean and scale"
             )
     return msgspec.structs.replace(
         said,

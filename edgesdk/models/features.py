@@ -1,4 +1,4 @@
-"""Feeds a model with what another one gave: heads on a shared backbone."""
+"""Feeds one model's outputs to another: heads on a shared backbone."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class FeatureEncoder:
 
     def check(self, image: NDArray[Any]) -> None:
         """Raises ModelInvalid: heads run where their backbone ran, and take no pictures."""
-        raise ModelInvalid(f"{self._card.name} takes the outputs of another model, not pictures")
+        raise ModelInvalid(f"{self._card.name} takes the outputs of another model, not images")
 
     def example(self) -> RawOutputs:
         """Returns features to try the head with, the same each time."""
@@ -76,8 +76,8 @@ class FeatureEncoder:
         wanted = tuple(spec.shape[1:])
         if found.size != math.prod(wanted):
             raise ModelInvalid(
-                f"{self._card.name} takes {name!r} as {list(wanted)}, and "
-                f"{self._card.document.backbone} gives {list(found.shape[1:])}"
+                f"{self._card.name} takes {name!r} as {list(wanted)}, but "
+                f"{self._card.document.backbone} produces {list(found.shape[1:])}"
             )
         return np.asarray(found, spec.dtype).reshape(1, *wanted)
 
@@ -91,5 +91,5 @@ def _picture_size(card: ModelCard) -> tuple[int, int]:
         return 1, 1
     layout = layout_of(spec)
     if layout is None:
-        raise CardError(f"{card.path}: neither NHWC nor NCHW; say layout")
+        raise CardError(f"{card.path}: neither NHWC nor NCHW; set layout")
     return spec.shape[layout.index("W")], spec.shape[layout.index("H")]

@@ -1,4 +1,4 @@
-"""Implements the deprecated ``ModelCard.facts_of`` with the description that a session gives."""
+"""Implements the deprecated ``ModelCard.facts_of`` with the description from a session."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Makes a card in the cache for a model at a URL, on the Hugging Face Hub, or in a read-only
-folder."""
+"""Creates a card in the cache for a model at a URL, on the Hugging Face Hub, or in a read-only
+folder.
+"""
 
 from __future__ import annotations
 

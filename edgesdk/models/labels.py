@@ -70,7 +70,8 @@ def parse_labels(text: str, file: str = "") -> dict[int, str]:
     for number, name in pairs:
         if labels.setdefault(number, name) != name:
             raise CardError(
-                f"the id {number} is both {labels[number]!r} and {name!r}: give each class its own"
+                f"the id {number} is both {labels[number]!r} and {name!r}: give each class a "
+                "unique id"
             )
     return labels
 
@@ -240,7 +241,7 @@ def _without_heading(table: list[list[str]], *, is_csv: bool) -> _Pairs:
     if 2 * sum(numbered) > len(table):
         return _cells(table, 0, 1)
     if is_csv and any(any(row[1:]) for row in table):
-        raise CardError("cannot tell which column holds the names: add the heading `id,name`")
+        raise CardError("cannot determine which column holds the names: add the heading `id,name`")
     return [(i, row[0]) for i, row in enumerate(table)] if is_csv and len(table[0]) > 1 else []
 
 

@@ -1,8 +1,9 @@
-"""Reads what exporters write into a model's file.
+"""Reads the metadata that exporters store with a model.
 
-A runtime gives it as texts by key. Ultralytics writes ``names``, ``imgsz``, ``stride``, ``task``;
-OpenVINO's ModelAPI ``labels``, ``mean_values``, ``resize_type`` and more; TFLite files have a zip
-with label files behind them. Hugging Face's exporters write two files beside the model.
+A runtime returns it as strings by key. Ultralytics writes ``names``, ``imgsz``, ``stride`` and
+``task``. OpenVINO's ModelAPI writes ``labels``, ``mean_values``, ``resize_type`` and more. TFLite
+files have an appended zip with label files. Hugging Face's exporters write two files beside the
+model.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Recognises how a model's outputs are to be decoded, by their names, shapes and values."""
+"""Infers a model's decoder from the names, shapes and values of its outputs."""
 
 from __future__ import annotations
 
@@ -110,8 +110,8 @@ class OutputFormatDetector:
         told = ", ".join(f"{n!r} {list(a.shape)}" for n, a in self._arrays.items()) or "none"
         return OutputFormat(
             "raw",
-            doubt=f"[decode], if a kind in docs/models.md fits the outputs ({told}); with "
-            'task = "raw", as it is now, they go as they are to a program or operator of your own',
+            doubt=f"[decode], if a kind in docs/model-cards.md fits the outputs ({told}); with the "
+            'current task = "raw", they are passed undecoded to your program or operator',
         )
 
     def _classifier(self) -> OutputFormat | None:
@@ -136,7 +136,10 @@ class OutputFormatDetector:
             return None
         if len(arrays) > 1:
             heads = {re.sub(r"\W+", "_", name): name for name in arrays}
-            doubt = 'task (each output is taken for the scores of one question, else "raw")'
+            doubt = (
+                "task (each output is assumed to be the scores of one classification head; "
+                'otherwise use "raw")'
+            )
             return OutputFormat("classify", "classify", heads, doubt=doubt)
         ((name, width),) = widths.items()
         values = arrays[name].astype(np.float64)
@@ -144,9 +147,9 @@ class OutputFormatDetector:
         if facts.task or likely or width in (len(facts.labels), 1000, 1001):
             return OutputFormat("classify", "classify", {"scores": name})
         if width >= 128 and width % 32 == 0:
-            doubt = f'task ({width} numbers are usually a vector to compare, else "classify")'
+            doubt = f'task ({width} numbers are usually an embedding; otherwise use "classify")'
             return OutputFormat("embed", "embed", {"vector": name}, doubt=doubt)
-        doubt = f'task ({width} numbers are usually scores of classes, else "raw")'
+        doubt = f'task ({width} numbers are usually class scores; otherwise use "raw")'
         return OutputFormat("classify", "classify", {"scores": name}, doubt=doubt)
 
     def _rows(self) -> OutputFormat | None:
@@ -177,7 +180,11 @@ class OutputFormatDetector:
         columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
         usual = columns == "x1 y1 x2 y2 score class"
         options = {} if usual else {"columns": columns}
-        doubt = "" if found or len(fitting) == 1 else "decode.columns (nothing was found in noise)"
+        doubt = (
+            ""
+            if found or len(fitting) == 1
+            else "decode.columns (the test image produced no detections)"
+        )
         return OutputFormat("detect", "yolo-nmsfree", {"predictions": name}, options, doubt)
 
     def _dense(self) -> OutputFormat | None:
@@ -254,7 +261,7 @@ class OutputFormatDetector:
         exponents = bool(options) and (codes[:, 2:4].min() < 0 or codes[:, 2:4].max() > 1)
         said = re.search(r"v([345]|7(?!.*tiny))", self._name.lower())
         version = f"v{said[1]}" if said else "v3" if exponents else "v5"
-        doubt = f"decode.version (the file has no anchors; those of YOLO{version} are written)"
+        doubt = f"decode.version (the file has no anchors; those of YOLO{version} are assumed)"
         options = {"version": version, **options}
         return OutputFormat(
             "detect", "yolo-anchors", {}, options, doubt, classes=width // boxes - 5

@@ -1,12 +1,12 @@
-"""Turns frames into input tensors: crop, resize, colour, normalise, quantise, in one pass where it
-can be.
+"""Converts frames to input tensors: crop, resize, colour conversion, normalisation and
+quantisation, in one pass where possible.
 
 Coordinates are continuous: pixel *i* covers ``[i, i + 1)``. With that convention a resize by *s*
 maps edge to edge, ``x * s``, and agrees with the half-pixel centres that ``cv2.resize`` samples at.
 
-All pixels are 8 bits, so whatever happens to a value (mean, scale, quantisation) is a function of
-256 values a channel: an affine map in place where it is the same for all channels, a table where
-it is not.
+Pixels are 8-bit, so mean, scale and quantisation reduce to a function of 256 values per channel. It
+is applied as an in-place affine map if it is the same for all channels, and as a lookup table
+otherwise.
 """
 
 from __future__ import annotations
@@ -241,7 +241,7 @@ class ImageEncoder:
         expected = (self.height, self.width, self.channels)
         if image.shape != expected or image.dtype != np.uint8:
             raise InputMismatch(
-                f"a picture {image.shape} of {image.dtype} for an input {expected} of uint8"
+                f"an image {image.shape} of {image.dtype} does not fit an input {expected} of uint8"
             )
 
     def _resize(self, image: tuple[NDArray[np.uint8], Any, Any], target: NDArray[Any]) -> Geometry:

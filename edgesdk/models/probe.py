@@ -1,4 +1,4 @@
-"""Provides test images for a model, and compares what two runs detect in one.
+"""Provides test images for a model, and compares the detections of two runs.
 
 Raw outputs are weak evidence. Scores are tiny beside the coordinates that share their tensor, and a
 detector with built-in NMS returns the same empty result for any input without objects.
@@ -130,7 +130,7 @@ def input_image(card: ModelCard, width: int, height: int) -> NDArray[np.uint8]:
     try:
         if path.stat().st_size > MAX_INPUT_BYTES or not path.is_file():
             raise CardError(
-                f"{card.path}: golden.input: larger than {MAX_INPUT_BYTES >> 20} MiB, or no file"
+                f"{card.path}: golden.input: larger than {MAX_INPUT_BYTES >> 20} MiB, or not a file"
             )
         array: NDArray[np.uint8] = np.load(path, allow_pickle=False)
     except (OSError, ValueError, EOFError) as e:

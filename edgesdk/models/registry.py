@@ -1,4 +1,4 @@
-"""Finds the models that this machine knows: the catalogue's, and those that a user added."""
+"""Finds the models available on this machine: the built-in catalogue and user-added cards."""
 
 from __future__ import annotations
 
@@ -128,7 +128,9 @@ class ModelRegistry:
         if named is None:
             return card
         if above == _BACKBONES:
-            raise CardError(f"{card.path}: its backbone takes the output of another, and so on")
+            raise CardError(
+                f"{card.path}: its backbone has a backbone itself, which is not supported"
+            )
         if named.endswith((".toml", ".json")):
             named = str(card.path.parent / named)
         try:
@@ -137,8 +139,8 @@ class ModelRegistry:
             raise CardError(f"{card.path}: backbone: {error}") from None
         if found.task != "raw":
             raise CardError(
-                f"{card.path}: backbone: {found.name!r} is made to {found.task}; a backbone gives "
-                'its outputs as they are: its card says task = "raw"'
+                f"{card.path}: backbone: {found.name!r} has the task {found.task}; a backbone's "
+                'card must have task = "raw"'
             )
         return replace(card, backbone=found)
 
@@ -183,7 +185,7 @@ class ModelRegistry:
         ranked = rank_models(requirements, added, catalogue, speeds, earlier=earlier)
         if not ranked and not earlier:
             instead = requirements.nearest([*added, *catalogue])
-            raise ModelNotFound(f"no model is {reference!r}; {instead}")
+            raise ModelNotFound(f"no model matches {reference!r}; {instead}")
         return ranked
 
     def _recorded(self, reference: str, ranked: Sequence[RankedModel]) -> RankedModel | None:
@@ -210,7 +212,7 @@ class ModelRegistry:
             return
         if chosen is best:
             rest = ", ".join(one.summary for one in others[:5]) + (" ..." if others[5:] else "")
-            text = "%d models meet %r. The best is used: %s. The others: %s"
+            text = "%d models meet %r. Using the best: %s. Alternatives: %s"
             log.warning(text, len(ranked), reference, best.summary, rest)
         else:
             text = (
@@ -371,7 +373,7 @@ class ModelRegistry:
             index = self._read_index()
             if name not in index:
                 if any(name == entry.name for entry in self.list()):
-                    raise ModelNotFound(f"{name!r} comes with edgesdk and cannot be removed")
+                    raise ModelNotFound(f"{name!r} is built into edgesdk and cannot be removed")
                 raise ModelNotFound(f"no model {name!r} was added; {_nearest(name, index)}")
             del index[name]
             self._write_index(index)
@@ -405,7 +407,7 @@ class ModelRegistry:
         """
         known = assets()
         if name not in known:
-            raise ModelNotFound(f"there is no asset {name!r}; there are {', '.join(known)}")
+            raise ModelNotFound(f"there is no asset {name!r}; available: {', '.join(known)}")
         target = self.cache / "assets" / name
         wanted = Download(target, known[name].sha256, known[name].source)
         fetch([wanted], self.cache / "packages", progress)
@@ -523,7 +525,7 @@ def _by_fingerprint(reference: str, prefix: str, cards: Sequence[ModelCard]) -> 
     if len(found) == 1:
         return next(iter(found.values()))
     if found:
-        raise ModelNotFound(f"{reference!r} means {' and '.join(found)}: give more digits")
+        raise ModelNotFound(f"{reference!r} matches {' and '.join(found)}: give more digits")
     raise ModelNotFound(f"no model has the fingerprint {reference!r}; see: edgesdk models list")
 
 
@@ -534,4 +536,4 @@ def _nearest(name: str, known: Collection[str]) -> str:
     if near:
         return f"did you mean {by_lower[near[0]]!r}?"
     some = ", ".join(list(known)[:8]) + (" and more" if len(known) > 8 else "")
-    return f"there are {some}" if some else "none was added yet: edgesdk models add FILE"
+    return f"available: {some}" if some else "none has been added yet: edgesdk models add FILE"

@@ -54,7 +54,7 @@ class Requirements:
                 hint = f"did you mean {near[0]!r}?" if near else "see: edgesdk models show NAME"
                 return f"none has a class {wanted!r}; {hint}"
         some = [card.name for card in cards if self.task in ("", card.task)]
-        return f"to {self.task or 'look at'} there are: {', '.join(some[:8]) or 'none'}"
+        return f"models for {self.task or 'any task'}: {', '.join(some[:8]) or 'none'}"
 
 
 def parse_requirements(text: str) -> Requirements | None:
@@ -79,7 +79,8 @@ def parse_requirements(text: str) -> Requirements | None:
             near = difflib.get_close_matches(part, [*TASKS, "has class"], n=1)
             hint = f" (did you mean {near[0]!r}?)" if near else ""
             raise UsageError(
-                f"the model {text!r} has the requirement {part!r}{hint}; they are written {_FORM}"
+                f"the model {text!r} has the invalid requirement {part!r}{hint}; write "
+                f"requirements like {_FORM}"
             )
     return Requirements(classes=tuple(classes), **found)
 
@@ -120,7 +121,7 @@ def rank_models(
         if earlier and card in catalogue:
             quality, text = _guessed_quality(card)
         text += f", {min(measured) / 1e6:.1f} ms" if measured else ""
-        text += "" if present else ", to be pulled"
+        text += "" if present else ", not downloaded"
         late = max(0, min(measured, default=0) - _IN_TIME_NS)
         key = not present, late, -round(quality / _QUALITY_STEP), min(measured, default=1 << 62)
         found.append((key, RankedModel(card, present, f"{card.name} ({text})")))
@@ -155,7 +156,7 @@ def _guessed_quality(card: ModelCard) -> tuple[float, str]:
     if not size and isinstance(variant.source, PackageSource):
         size = variant.source.size
     guess = min(size_of(image)) / 2200 + 0.03 * math.log2(max(1.0, size / 2**20))
-    return min(guess, 0.6), f"quality about {guess:.2f}, guessed by its size"
+    return min(guess, 0.6), f"quality about {guess:.2f}, estimated from its size"
 
 
 def missing_classes(wanted: ModelCard, used: ModelCard) -> list[str]:

@@ -1,7 +1,7 @@
-"""Scores anew what a detector found, by how it looks and where it is: logistic regression.
+"""Rescores detections by appearance and position, with logistic regression.
 
-A head belongs to one model on one camera. It learns which of the things that the model finds there
-are what it takes them for; it never finds anything itself.
+A score head belongs to one model on one camera. It learns which of the model's detections there are
+correct. It never adds detections.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Finds out whether the backends of this machine agree with a model's card.
+"""Verifies that this machine's backends reproduce the outputs recorded for a model card.
 
-A golden input goes through each. Its outputs, and a detector's decoded boxes, are compared with
-those recorded for the card.
+Each backend runs a golden input. Its outputs, and a detector's decoded boxes, are compared with the
+recorded ones.
 """
 
 from __future__ import annotations
@@ -209,12 +209,12 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
     ]
     for name in (*variant.backends, *others):
         if not card.is_present(variant):
-            way = f"edgesdk models pull {card.name}" if variant.source else "put it there"
-            yield lacks(name, "absent", f"the file is not here: {way}")
+            way = f"edgesdk models pull {card.name}" if variant.source else "copy it to that path"
+            yield lacks(name, "absent", f"the file is missing: {way}")
             continue
         if name not in entries:
             known = ", ".join(entries)
-            yield lacks(name, "unavailable", f"no such backend; there are {known}")
+            yield lacks(name, "unavailable", f"no such backend; available: {known}")
             continue
         backend, probe = entries[name].backend, entries[name].probe()
         if backend is None or not probe.available:
@@ -224,7 +224,7 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
             continue
         try:
             devices = [device.name for device in backend.devices()]
-            why_none = probe.detail or "no device of it is here"
+            why_none = probe.detail or "none of its devices is available"
         except EdgeError as error:
             devices, why_none = [], str(error)
         if not devices and name not in others:

@@ -1,16 +1,15 @@
-"""Packs values, geometries and decoding options as bytes for another node, and unpacks them.
+"""Serialises values, geometries and decoding options for transfer between nodes.
 
-Floats keep every bit. Bytes from outside are bounded before anything of their size is allocated,
-and raise WireError if they are not what they should be. Unknown trailing fields are ignored, so
-that a newer node may say more. Unpacked arrays are the caller's own and writable, as a model's
-are.
+Floats are bit-exact. Sizes in received data are checked before allocation, and invalid data raises
+WireError. Unknown trailing fields are ignored, so that newer nodes can add fields. Unpacked arrays
+belong to the caller and are writable, like a model's outputs.
 
-Plain data (what users' operators give) is a msgpack tree of None, bool, int, float, str and bytes
-in lists, tuples and dicts. Lists carry a tag, so that types come back as they were: ``["l", ...]``
-is a list, ``["t", ...]`` a tuple, ``["d", key, value, ...]`` a dict whose keys are not all str,
-``["o", i]`` the i-th of the objects beside the tree (arrays, detections), ``["s", i]`` the numpy
-scalar in it. Its size is limited, since an element is one byte on the wire and some fifty in
-memory.
+Plain data (the output of custom operators) is a msgpack tree of None, bool, int, float, str and
+bytes in lists, tuples and dicts. Lists carry a tag to preserve types: ``["l", ...]`` is a list,
+``["t", ...]`` a tuple, ``["d", key, value, ...]`` a dict whose keys are not all str, ``["o", i]``
+the i-th of the objects sent beside the tree (arrays, detections), and ``["s", i]`` the numpy scalar
+in that object. The tree's size is limited, because a one-byte element on the wire takes about fifty
+bytes in memory.
 """
 
 from __future__ import annotations
@@ -38,11 +37,13 @@ from edgesdk.values import (
 )
 
 Value = Detections | Classification | Embedding | RawOutputs | Measurement
-"""What models give. Users' operators may give arrays and plain data too (:func:`travels`)."""
+"""The value types of models. Custom operators may also return arrays and plain data
+(:func:`travels`).
+"""
 Options = tuple[tuple[str, Any], ...]
 
-MAX_VALUES_BYTES = 8 << 20  # what an answer holds
-MAX_PICTURES = 32  # as many as the scheduler has in a batch
+MAX_VALUES_BYTES = 8 << 20  # per response
+MAX_PICTURES = 32  # the scheduler's maximum batch size
 _MAX_ROWS = 1 << 16
 _MAX_DIMENSIONS = 8
 _MAX_SIDE = 1 << 20
@@ -63,7 +64,7 @@ class _Detections(msgspec.Struct, frozen=True, array_like=True, tag="d"):
     scores: bytes
     label_ids: bytes
     names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=_MAX_ROWS)]
-    name_of: bytes  # u16 index into names, a row
+    name_of: bytes  # u16 index into names, one per row
     track_ids: bytes | None
     attributes: dict[_Name, tuple[Any, ...]]
 
@@ -115,9 +116,9 @@ _values_decoder: msgspec.msgpack.Decoder[tuple[_Packed, ...]] = msgspec.msgpack.
 
 
 def pack_values(values: Sequence[Any]) -> bytes:
-    """Packs one value a picture. Thread-safe.
+    """Packs one value per image. Thread-safe.
 
-    Raises WireError for a value that cannot be sent, or if all together are too large.
+    Raises WireError if a value cannot be serialised, or if the total is too large.
     """
     try:
         data = _encoder.encode(list(map(_packed, values)))
@@ -125,8 +126,8 @@ def pack_values(values: Sequence[Any]) -> bytes:
         raise WireError(f"a value cannot be sent to another node: {error}") from None
     if len(values) > MAX_PICTURES or len(data) > MAX_VALUES_BYTES:
         raise WireError(
-            f"{len(values)} values of {len(data)} bytes are too many for one answer; "
-            f"at most {MAX_PICTURES} of {MAX_VALUES_BYTES}"
+            f"{len(values)} values of {len(data)} bytes exceed the limit for one response; at "
+            f"most {MAX_PICTURES} of {MAX_VALUES_BYTES}"
         )
     return data
 
@@ -134,23 +135,22 @@ def pack_values(values: Sequence[Any]) -> bytes:
 def unpack_values(
     data: bytes | memoryview, *, expected: int, limit: int = MAX_VALUES_BYTES
 ) -> list[Any]:
-    """Unpacks what :func:`pack_values` packed; *expected* is the number of values asked for.
-
-    Raises WireError for bytes that are not that.
+    """Unpacks the output of :func:`pack_values`. Raises WireError unless it holds exactly
+    *expected* valid values.
     """
     if len(data) > limit:
-        raise WireError(f"an answer of {len(data)} bytes; at most {limit} are taken")
+        raise WireError(f"a response of {len(data)} bytes; the limit is {limit}")
     try:
         packed = _values_decoder.decode(data)
         if len(packed) != expected:
-            raise WireError(f"an answer of {len(packed)} values to {expected} pictures")
+            raise WireError(f"a response with {len(packed)} values for {expected} images")
         return list(map(_unpacked, packed))
     except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError) as error:
-        raise WireError(f"malformed answer: {error}") from None
+        raise WireError(f"malformed response: {error}") from None
 
 
 def travels(value: Any) -> bool:
-    """Tells whether *value* can be sent to another node."""
+    """Returns whether *value* can be sent to another node."""
     try:
         pack_values([value])
     except WireError:
@@ -159,7 +159,7 @@ def travels(value: Any) -> bool:
 
 
 def _packed(value: Any) -> _Packed:
-    if type(value) in get_args(Value):  # of a class derived from one, something would be lost
+    if type(value) in get_args(Value):  # exact types only: a subclass would lose data
         return _packed_known(value)
     if type(value) is np.ndarray:
         return _Lone(_packed_array(value))
@@ -169,7 +169,7 @@ def _packed(value: Any) -> _Packed:
         alone = type(found) is np.ndarray
         objects.append(_Lone(_packed_array(found)) if alone else _packed_known(found))
         if len(objects) > _MAX_OBJECTS:
-            raise ValueError(f"more than {_MAX_OBJECTS} arrays and the like in one value")
+            raise ValueError(f"more than {_MAX_OBJECTS} arrays and other objects in one value")
         return len(objects) - 1
 
     return _Plain(pack_tree(value, keep), tuple(objects))
@@ -197,7 +197,7 @@ def _packed_known(value: Any) -> _Known:
         return _Raw(arrays, _GEOMETRY.pack(*value.geometry) if value.geometry else b"")
     if isinstance(value, Measurement):
         return _Measurement(value.kind, plain(value.fields))
-    raise TypeError(f"{type(value).__name__} has no form on the wire")
+    raise TypeError(f"{type(value).__name__} cannot be serialised")
 
 
 def _packed_classification(value: Classification) -> _Classification:
@@ -238,7 +238,7 @@ def _geometries(packed: bytes) -> list[tuple[Any, ...]]:
         if not (0 < width <= _MAX_SIDE and 0 < height <= _MAX_SIDE):
             raise WireError(f"a frame of {width} x {height} pixels")
         if not all(math.isfinite(p) and abs(p) <= _MAX_SIDE * _MAX_SIDE for p in places):
-            raise WireError("a picture that lies outside of any frame")
+            raise WireError("an image region outside the frame")
     return found
 
 
@@ -262,9 +262,9 @@ def _detections(packed: _Detections) -> Detections:
 
 
 def _bytes_of(array: NDArray[Any], dtype: str) -> bytes:
-    """The bytes of an array that has *dtype*: converted, it would come back as another."""
+    """Returns the bytes of an array, which must have *dtype*: a conversion would not round-trip."""
     if array.dtype != np.dtype(dtype):
-        raise TypeError(f"an array of {array.dtype} where {np.dtype(dtype)} belongs")
+        raise TypeError(f"an array of {array.dtype} where {np.dtype(dtype)} is expected")
     return np.ascontiguousarray(array, dtype).tobytes()
 
 
@@ -277,7 +277,7 @@ def _packed_array(array: NDArray[Any]) -> _Array:
     if array.ndim > _MAX_DIMENSIONS:
         raise ValueError(f"an array of {array.ndim} dimensions")
     if stored.str not in _DTYPES:
-        raise TypeError(f"an array of {array.dtype} has no form on the wire")
+        raise TypeError(f"an array of {array.dtype} cannot be serialised")
     return _Array(cast(_Dtype, stored.str), array.shape, _bytes_of(array, stored.str))
 
 
@@ -305,48 +305,49 @@ _MAX_READING_BYTES = 2048
 
 
 def pack_reading(geometries: Sequence[Geometry], options: Options, form: int = 0) -> bytes:
-    """Packs what a peer needs beside the pictures: where each lies in its frame, decoding options
-    (``score``, ``iou``) of the operator that asks, and how they were made (:attr:`Codec.form`)."""
+    """Packs the metadata that a peer needs with the images: their positions in the frame, the
+    operator's decoding options (``score``, ``iou``), and their format (:attr:`Codec.form`).
+    """
     packed = b"".join(_GEOMETRY.pack(*astuple(geometry)) for geometry in geometries)
     said = tuple((name, float(value)) for name, value in options)
     return _encoder.encode(_Reading(packed, said, form))  # type: ignore[arg-type]
 
 
 def unpack_reading(data: bytes | memoryview, form: int = 0) -> tuple[tuple[Geometry, ...], Options]:
-    """Unpacks what :func:`pack_reading` packed; *form* is that of this side's codec.
+    """Unpacks the output of :func:`pack_reading`; *form* is that of the local codec.
 
-    Raises WireError for malformed bytes, impossible numbers, and pictures that were made for
-    another input than this side's.
+    Raises WireError for malformed data, impossible numbers, and images prepared for a different
+    input.
     """
     if len(data) > _MAX_READING_BYTES:
-        raise WireError(f"{len(data)} bytes about pictures; at most {_MAX_READING_BYTES} are taken")
+        raise WireError(f"{len(data)} bytes of image metadata; the limit is {_MAX_READING_BYTES}")
     try:
         reading = _reading_decoder.decode(data)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise WireError(f"malformed geometries: {error}") from None
     if form and reading.form and form != reading.form:
-        raise WireError("pictures for a variant of the model with another input")
+        raise WireError("images for a model variant with a different input")
     if not all(math.isfinite(value) for _, value in reading.options):
         raise WireError("a decoding option that is not a number")
     return tuple(Geometry(*fields) for fields in _geometries(reading.geometries)), reading.options
 
 
 def pack_tree(value: Any, keep: Callable[[Any], int]) -> bytes:
-    """Packs plain data. *keep* takes each other object in it, and returns that object's number.
+    """Packs plain data. *keep* receives every other object in it, and returns that object's index.
 
-    Raises TypeError for types that would not come back as they are, ValueError for data that is
-    too large or too deep, or has an integer beyond 64 bits.
+    Raises TypeError for types that would not round-trip, and ValueError for data that is too large
+    or too deep, or has an integer beyond 64 bits.
     """
     packed = _encoder.encode(_packed_tree(value, keep, _MAX_DEPTH))
     if len(packed) > MAX_TREE_BYTES:
-        raise ValueError(f"{len(packed)} bytes of plain data; at most {MAX_TREE_BYTES} travel")
+        raise ValueError(f"{len(packed)} bytes of plain data; the limit is {MAX_TREE_BYTES}")
     return packed
 
 
 def unpack_tree(data: bytes, objects: Sequence[Any]) -> Any:
-    """Unpacks what :func:`pack_tree` packed, with the *objects* beside it. Raises WireError."""
+    """Unpacks the output of :func:`pack_tree` with its accompanying *objects*. Raises WireError."""
     if len(data) > MAX_TREE_BYTES:
-        raise WireError(f"{len(data)} bytes of plain data; at most {MAX_TREE_BYTES} are taken")
+        raise WireError(f"{len(data)} bytes of plain data; the limit is {MAX_TREE_BYTES}")
     try:
         return _unpacked_tree(msgspec.msgpack.decode(data), objects, _MAX_DEPTH)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
@@ -370,7 +371,7 @@ def _packed_tree(value: Any, keep: Callable[[Any], int], depth: int) -> Any:
         if all(type(key) is str for key in items):
             return items
         if other := next((type(key) for key in items if type(key) not in _KEYS), None):
-            raise TypeError(f"a key of type {other.__name__} has no form on the wire")
+            raise TypeError(f"a key of type {other.__name__} cannot be serialised")
         return ["d", *chain.from_iterable(items.items())]
     if isinstance(value, np.generic):
         return ["s", keep(np.asarray(value))]

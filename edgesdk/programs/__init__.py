@@ -1,12 +1,13 @@
-"""Programs that run on any camera: the five that CAM2 offers (Kaseb et al. 2017, table 4), and one
-with a neural network.
+"""Provides programs for any camera: the five of CAM2 (Kaseb et al. 2017, table 4), and one that
+uses a neural network.
 
 ::
 
     edgesdk run edgesdk.programs:motion_estimation --camera street=URI --out results.jsonl
 
-Each gives one output, ``output``: numbers, and pictures (see :class:`edgesdk.Picture`), among them
-``input``, the frame itself. They are ordinary applications: another frame rate is ``--fps``.
+Each has one output, ``output``, with numbers and images (see :class:`edgesdk.Picture`), including
+the frame itself as ``input``. They are ordinary applications, so ``--fps`` changes their frame
+rate.
 """
 
 from edgesdk.programs.builtin import (

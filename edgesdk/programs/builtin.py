@@ -1,7 +1,7 @@
-"""Implements the five programs of the paper's table 4, with OpenCV's methods.
+"""Implements the five programs of CAM2 (Kaseb et al. 2017, table 4) with OpenCV.
 
-What the paper calls them is their name. Where it does not say which method it used, the one that
-OpenCV offers for the purpose is taken.
+The programs have the paper's names. Where the paper does not specify a method, OpenCV's standard
+one is used. The source of each operator, including its comments, is hashed into its operator id.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs a node for ever, by a file that may be edited and an assignment that may be given."""
+"""Runs a long-lived node from a reloadable configuration file and an optional assignment."""
 
 from __future__ import annotations
 
@@ -101,13 +101,17 @@ def assigned(config: Config, given: NodeAssignment) -> Config:
     for name, camera in given.cameras.items():
         known = cameras.setdefault(name, camera)
         if known.uri != camera.uri:
-            mistakes.append(f"camera {name}: this node's own file has another source for it")
+            mistakes.append(
+                f"camera {name}: this node's configuration file has a different source for it"
+            )
     for name, app in given.apps.items():
         known_app = apps.get(name)
         if known_app is None:
             apps[name] = app
         elif known_app.app != app.app:
-            mistakes.append(f"application {name}: this node's own file has {known_app.app}")
+            mistakes.append(
+                f"application {name}: this node's configuration file has {known_app.app}"
+            )
         elif known_app.cameras is not None:
             both = dict.fromkeys((*known_app.cameras, *(app.cameras or tuple(cameras))))
             apps[name] = msgspec.structs.replace(known_app, cameras=tuple(both))
@@ -160,7 +164,9 @@ def recall(
     except OSError as error:
         raise ConfigError(f"{file}: {error.strerror}") from None
     except (msgspec.DecodeError, EdgeError) as error:
-        raise ConfigError(f"{file}: {error}; remove it to run without") from None
+        raise ConfigError(
+            f"{file}: {error}; remove the file to start without an assignment"
+        ) from None
 
 
 class _Streams(msgspec.Struct, frozen=True):
@@ -245,7 +251,7 @@ class Agent:
             own = self._load()
             found = self.node.apply(assigned(own, self._assigned))
             self._own = own
-            log.info("configuration read again: %s", found)
+            log.info("configuration reloaded: %s", found)
             if found.restart_needed:
                 log.warning("restart the agent to change: %s", ", ".join(found.restart_needed))
             return found
@@ -282,7 +288,8 @@ class Agent:
         node takes none, and as that."""
         if not self._own.node.programs:
             raise ProgramError(
-                "this node takes no programs; its owner allows it with programs = true under [node]"
+                "this node does not accept programs; to allow them, set programs = true under "
+                "[node]"
             )
         return self._programs.put(document)
 

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _TAKE = 4
-# A ring that nobody reads keeps its newest frame or two only, so a new one is found quickly; a
-# camera that has been away for long is looked for at leisure.
+# An unread ring retains only its newest frame or two, so a missing ring is polled frequently at
+# first. Polling slows down once the camera has been absent for this long.
 _IMPATIENT_NS = 10_000_000_000
 _AT_LEISURE_NS = 50_000_000
 _AFTER_ERROR_NS = 1_000_000_000
@@ -35,13 +35,12 @@ _MOST_SLOTS = 64
 
 
 class CameraFeed:
-    """Takes the frames of one camera from its ring and gives them to its pipeline, with those that
-    were lost.
+    """Reads one camera's frames from its ring into its pipeline, and reports lost frames.
 
-    *incarnations_before* is added to the ring's epochs, so that numbers go on over restarts.
-    *frames* is how many to take at most. Until *waits_until_ns* frames pass unseen, and count
-    nowhere: what another node knows of the camera is on its way (see :meth:`claim`). All methods
-    run on the dispatcher, but for properties.
+    *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
+    restarts. *frames* limits the number of frames. Until *waits_until_ns*, frames are skipped and
+    not counted, because operator state is being transferred from another node (see :meth:`claim`).
+    All methods except the properties run on the dispatcher.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class CameraFeed:
         self.done = False
         self.error = ""
         self.reader: RingReader | None = None
-        """Of its ring; None while there is none."""
+        """The reader of the camera's ring; None while the ring does not exist."""
         self.status = CameraStatus()
         self._source = source
         self._supervisor = supervisor
@@ -90,26 +89,26 @@ class CameraFeed:
 
     @property
     def touched(self) -> bool:
-        """Returns whether something happened since the last poll that may make room for frames."""
+        """Returns whether an event since the last poll may allow more frames to be read."""
         return self._more or self.pipeline.touched
 
     @property
     def hurried(self) -> bool:
-        """Returns whether it waits for something that no bell tells of."""
+        """Returns whether it is waiting for a ring to appear, which no bell signals."""
         return not self.done and self.reader is None and not self._patient
 
     @property
     def ended(self) -> bool:
-        """Returns whether it takes no more frames, and none is on its way."""
+        """Returns whether it has stopped reading and has no frames in flight."""
         return self.done and not self.pipeline.open_tasks
 
     @property
     def replaced(self) -> bool:
-        """Returns whether the pipeline that :meth:`replace` gave is at work."""
+        """Returns whether the pipeline passed to :meth:`replace` is active."""
         return self._successor is None
 
     def poll(self, now_ns: int, bell: Bell) -> None:
-        """Takes what its ring has, and does what is due. The ring rings *bell*."""
+        """Reads available frames and handles expired deadlines. The ring signals *bell*."""
         pipeline = self.pipeline
         self._more = pipeline.touched = False
         pipeline.tick(now_ns)
@@ -153,21 +152,26 @@ class CameraFeed:
         self._look_at_status(now_ns, empty=room > 0 and not taken)
 
     def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
-        """Sends frames through *pipeline*, which goes on with the operators' states, once those
-        under way have ended: by themselves, or as dropped (``shutdown``) at *until_ns*."""
+        """Switches to *pipeline*, which inherits the operators' states, once no frames are in
+        flight.
+
+        Frames still in flight at *until_ns* are dropped (``shutdown``).
+        """
         self._successor, self._until_ns = pipeline, until_ns
 
     def claim(self, until_ns: int) -> bool:
-        """Lets the camera wait until *until_ns* for the states of its operators, which are just
-        being given. Returns False if it does not wait any more: they began without."""
+        """Extends the wait for operator states to *until_ns*, because they are being imported.
+
+        Returns False if the camera has stopped waiting and its operators started without them.
+        """
         if self.done or time.monotonic_ns() >= self._waits_until_ns:
             return False
         self._waits_until_ns = until_ns
         return True
 
     def broken(self, error: Exception) -> None:
-        """Handles what a poll raised, so that it does not happen again at once."""
-        if str(error) != self.error:  # it is tried again each second, and may fail for days
+        """Handles an exception from a poll: closes the ring and delays the next attempt."""
+        if str(error) != self.error:  # retried every second, possibly for days
             log.warning(
                 "camera %s: %s", self.name, error, exc_info=not isinstance(error, RingError)
             )
@@ -176,7 +180,7 @@ class CameraFeed:
         self._look_again_ns = time.monotonic_ns() + _AFTER_ERROR_NS
 
     def finish(self, until_ns: int = 0) -> None:
-        """Takes no more frames; what is on its way at *until_ns*, if given, ends as dropped."""
+        """Stops reading frames. If *until_ns* is given, frames still in flight then are dropped."""
         self._until_ns = until_ns or self._until_ns
         if not self.done:
             self.done = True
@@ -208,7 +212,7 @@ class CameraFeed:
         try:
             self.reader.reopen(timeout=0)
         except RingMissing:
-            # The name is just being moved, or gone for good: the status will tell.
+            # The ring is being replaced or is gone; the camera's status will show which.
             self._ring_is_missing(now_ns)
 
     def _close(self) -> None:
@@ -217,7 +221,7 @@ class CameraFeed:
             self.reader = None
 
     def epoch_of(self, incarnation: int) -> int:
-        """Returns the ring's epoch of what the results call *incarnation*."""
+        """Returns the ring epoch that corresponds to *incarnation* in results."""
         return incarnation - self._before
 
     def _take(self, frame: Frame) -> None:
@@ -254,7 +258,7 @@ class CameraFeed:
         if self._last is not None:
             lost = frame.sequence - self._last[1] - 1
             if lost < 0:
-                # A ring that counts from one again: a new one, whatever its epoch says.
+                # The sequence restarted at one, so this is a new ring, regardless of its epoch.
                 self._before += self._last[0] - frame.epoch + 1
                 incarnation = self._before + frame.epoch
                 lost = frame.sequence - 1
@@ -292,8 +296,9 @@ class CameraFeed:
 def slots_needed(
     pipeline: CameraPipeline, wanted: int, queue: int, *, keeps_pixels: bool, spare: int = 0
 ) -> int:
-    """Returns how many slots a camera's ring needs: what may be held on the way, four that the
-    writer moves in, and *spare*; 64 at most."""
+    """Returns the number of slots that a camera's ring needs, at most 64: one per frame that the
+    pipeline may hold, four for the writer, and *spare*.
+    """
     waiting = LOSSLESS_HELD if pipeline.lossless else queue
     stages = max(1, len(pipeline.graph.pixel_stages))
     return min(_MOST_SLOTS, max(wanted, 4 + waiting + stages + int(keeps_pixels)) + spare)
@@ -307,8 +312,9 @@ _COLOURS: dict[PixelFormat, Colour] = {
 
 
 def _view(frame: Frame, max_pixels: int) -> FrameView:
-    """Returns the frame in one of the colours that operators accept; converts it only if it has
-    another one."""
+    """Returns a view of the frame as BGR, RGB or GRAY. Only other formats are converted
+    and copied.
+    """
     form = frame.properties.format
     pixels = frame.pixels()
     if form in _COLOURS:

@@ -1,9 +1,8 @@
-"""Runs the dispatcher: one thread that waits on one bell for all cameras' rings, and starts and
-ends every frame.
+"""Runs the dispatcher: the one thread that starts and completes the frames of all cameras.
 
-Frames of all cameras come in, outcomes of executors come back, and everything in between
-(selectors, ledger, sequence order, stateful operators) happens here, without locks. A camera that
-misbehaves costs its own pipeline an exception and no other camera anything.
+It waits on one bell for all rings, and receives the executors' outcomes. Selectors, the ledger,
+reordering and built-in stateful operators run on this thread, so they need no locks. An exception
+in one camera's pipeline does not affect other cameras.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from edgesdk.runtime.shm_cleanup import shm_name
 
 log = logging.getLogger(__name__)
 
-# Cameras whose ring rang, or whose frames moved on, are polled at once; all of them so often, for
-# what has no bell: deadlines, ends, rings that are not there yet.
+# A camera is polled immediately when its ring signals or its frames make progress. All cameras are
+# also polled at this interval, for events without a bell: deadlines, ended streams and new rings.
 _SWEEP_NS = 20_000_000
 _HURRIED_SWEEP_NS = 4_000_000
 _LOOK_S = 0.05
 
 
 class FrameDispatcher:
-    """Polls the cameras that *feeds* returns, on a thread of its own, until :meth:`stop`.
+    """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
-    *sweep* is called with the time after each look at all cameras; ``swept_ns`` says when that was
-    the last time.
+    *sweep* is called with the current time after each poll of all cameras. ``swept_ns`` is the time
+    of the last sweep.
     """
 
     def __init__(
@@ -45,12 +44,12 @@ class FrameDispatcher:
         self._inbox: deque[Callable[[], object]] = deque()
         self._sweep_at_ns = 0
         self._stopping = False
-        # The bell is memory that other threads ring: it goes when none of them is in it.
+        # The bell is shared memory: this lock keeps it mapped while another thread rings it.
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="dispatcher", daemon=True)
 
     def start(self) -> None:
-        """Starts the thread, and makes the bell that rings when there is work."""
+        """Creates the bell that signals new work, and starts the thread."""
         self._bell = Bell(shm_name())
         self._thread.start()
 
@@ -59,15 +58,16 @@ class FrameDispatcher:
         return self._thread.is_alive()
 
     def post(self, calls: Sequence[Callable[[], object]]) -> None:
-        """Runs *calls* on the dispatcher, in order, while it runs. Any thread."""
+        """Queues *calls* to run in order on the dispatcher. Any thread."""
         with self._lock:
             self._inbox.extend(calls)
             if self._bell is not None:
                 self._bell.ring()
 
     def call(self, function: Callable[[], object], timeout: float) -> bool:
-        """Runs *function* on the dispatcher; returns whether it ended within *timeout* seconds. Any
-        other thread."""
+        """Runs *function* on the dispatcher and returns whether it finished within *timeout*
+        seconds. Must be called from another thread.
+        """
         done = threading.Event()
         self.post([function, done.set])
         end = time.monotonic() + timeout
@@ -76,7 +76,7 @@ class FrameDispatcher:
         return done.is_set()
 
     def stop(self, timeout: float) -> None:
-        """Ends the thread after what is in its inbox; waits *timeout* seconds for that."""
+        """Stops the thread after its queued calls, waiting up to *timeout* seconds."""
         self._stopping = True
         self.post(())
         if self.running:
@@ -97,11 +97,11 @@ class FrameDispatcher:
                         rung = {id(reader) for reader in bell.rung()}
             self._drain()
         except BaseException as error:
-            if not self._stopping:  # else what it needs may have been closed before its end
+            if not self._stopping:  # during shutdown, its resources may already be closed
                 self.failure = error
-                log.critical("the dispatcher's thread failed", exc_info=True)
+                log.critical("the dispatcher thread failed", exc_info=True)
         finally:
-            with self._lock:  # only here, where nobody waits for it any more
+            with self._lock:  # closed by this thread, the only one that waits on it
                 self._bell = None
                 bell.close()
 

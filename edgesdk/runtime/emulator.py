@@ -1,9 +1,9 @@
-"""Emulates an accelerator that this machine lacks: real results, at configured service times.
+"""Emulates an accelerator: real inference results with configured service times.
 
-One device runs one batch at a time. A batch of *b* items completes at max(when it was there, when
-the one before completes) + base * (overlap + (1 - overlap) * b): an absolute schedule, so that what
-this machine adds (decoding, switching threads) does not add up. What it cannot keep, it measures:
-``overshoot``. Whatever it ran says ``"evidence": "stand-in"``.
+A device runs one batch at a time. A batch of *b* items completes at max(its arrival, the previous
+completion) + base * (overlap + (1 - overlap) * b). The schedule is absolute, so host overhead
+(decoding, thread switches) does not accumulate. Lateness is measured as ``overshoot``. Results are
+marked ``"evidence": "stand-in"``.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ class EmulatedDevice:
         found = self._stated.get(card.name)
         if found is None:
             raise BackendError(
-                f"the emulated accelerator {self.name} states no service time for model "
-                f"{card.name!r}: add [emulated.models.{card.name}] with its base",
+                f"the emulated accelerator {self.name} has no service time for model "
+                f"{card.name!r}: add [emulated.models.{card.name}] and set base",
                 backend="emulated",
                 device=self.name,
             )

@@ -1,8 +1,9 @@
-"""Runs on a node's devices what their scheduler says: the only place where inference happens.
+"""Runs the scheduler's batches on a node's devices. All inference happens here.
 
-Each batch goes to the device that ends it first, by measured costs. A device has one thread more
-than inferences run at once, which is one for live cameras: while the others are inside the session
-it prepares the next batch or decodes the last one. Most of that needs no GIL.
+Each batch goes to the device that will finish it first, based on measured costs. A device has one
+more thread than concurrent inferences (one for live cameras), so that one thread can prepare the
+next batch or decode the previous one while the others are in the session. Most of that work
+releases the GIL.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ from edgesdk.runtime.scheduled_models import ScheduledModels
 
 log = logging.getLogger(__name__)
 
-# Two in flight: one inside the session, one being prepared. More would only age in line.
+# Two batches in flight: one in the session and one being prepared. More would only add queueing
+# delay.
 _LANES = 2
-# As many as a scheduler can know at one time.
+# The scheduler's limit on registered models.
 _MODELS = 64
 MAX_LANES = 8
 _LOOK_S = 0.1
@@ -42,13 +44,12 @@ _WATCH = -1
 
 
 class Executor:
-    """Runs batches on devices that share the work, in the order that their scheduler says.
-    Thread-safe.
+    """Runs batches on a set of devices, in the order that their scheduler decides. Thread-safe.
 
-    *device* is what it is called by. *report* is called from the executor's threads, without locks
-    held, and must not block. *lanes* are threads a device, and batches in flight there; with one,
-    costs and reservations are those of the device alone, as reservations of other nodes need it.
-    *devices*: how many it may come to have.
+    *device* is the executor's name. *report* is called from the executor's threads without locks
+    held, and must not block. *lanes* is the number of threads, and so of batches in flight, per
+    device. With one lane, costs and reservations describe the device alone, which reservations for
+    peers require. *devices* is the maximum number of devices.
     """
 
     def __init__(
@@ -76,25 +77,25 @@ class Executor:
         self._models = ScheduledModels(self._scheduler, self._failover)
         self._reservations = Reservations(self._scheduler, self._models.numbers)
         self._active: dict[int, ActiveBatch] = {}
-        self._serving: set[int] = set()  # lanes that have a thread which does not hang
+        self._serving: set[int] = set()  # lanes with a thread that is not hung
         self._threads: list[threading.Thread] = []
 
     def add_app(self, weight: float, *, archive: bool = False) -> int:
-        """Adds an application with its share; returns its number, for streams. An *archive* one has
-        what the others leave."""
+        """Adds an application with its *weight* and returns its number. An *archive* application
+        gets only spare capacity.
+        """
         with self._wake:
             return self._scheduler.add_app(weight, archive=archive)
 
     def add_model(self, model: Runnable) -> int:
-        """Adds *model*; returns its number, for streams. A model that is known keeps the one it
-        has."""
+        """Adds *model* and returns its number. A known model keeps its number."""
         with self._wake:
             if model not in self._models:
                 instances = [one for one in model.instances if self._has_device(one)]
                 if model not in instances:
                     raise UsageError(
                         f"{model.name} cannot run on {model.runs_on}: no more devices can be used "
-                        "together; name fewer"
+                        "together; configure fewer devices"
                     )
                 self._models.add(model, instances)
             return self._models.numbers[model]
@@ -110,7 +111,7 @@ class Executor:
             self._changed(self._failover.devices[one.runs_on])
 
     def models(self) -> list[Runnable]:
-        """Returns what it can run, in the order in which it was added."""
+        """Returns its models, in the order in which they were added."""
         with self._wake:
             return list(self._models.numbers)
 
@@ -125,8 +126,7 @@ class Executor:
             )
 
     def remove_stream(self, stream: int) -> None:
-        """Removes *stream*: what is queued there is dropped (``shutdown``), what runs ends as
-        usual."""
+        """Removes *stream*. Queued requests are dropped (``shutdown``); running ones complete."""
         with self._wake:
             self._scheduler.remove_stream(stream)
             outcomes = self._take_drops()
@@ -148,11 +148,12 @@ class Executor:
             time.sleep(_LOOK_AGAIN_S)
 
     def reconsider(self, model: Runnable, items: int, left_ns: int) -> None:
-        """Takes note that a group of *model*, which had *left_ns* when it came, was dropped.
+        """Lowers a stale cost estimate after a group of *model* with *left_ns* to spare was
+        dropped.
 
-        Where it would have been late even on an idle device, and the device is idle, the estimate
-        comes down by an eighth: a few slow inferences, while something else had the machine, would
-        else keep all later ones from ever running to correct it.
+        If the device is idle and the estimate still exceeds *left_ns*, it is reduced by an eighth.
+        Otherwise a few slow inferences during a load spike would prevent all later ones from
+        running, and the estimate would never recover.
         """
         with self._wake:
             if model not in self._models or self._requests:
@@ -161,7 +162,7 @@ class Executor:
                 self._models.lower_costs(model)
 
     def remove_app(self, app: int) -> None:
-        """Removes *app*. Raises UsageError while it has streams or jobs that run."""
+        """Removes *app*. Raises UsageError while it has streams or running jobs."""
         with self._wake:
             self._scheduler.remove_app(app)
 
@@ -170,16 +171,16 @@ class Executor:
             self._scheduler.set_weight(app, weight)
 
     def start(self) -> None:
-        """Starts its threads, and those of devices that come later at once."""
+        """Starts the threads. Devices that are added later start immediately."""
         with self._wake:
             self._started = True
             for device in self._failover.devices.values():
                 self._start_lanes(device)
 
     def submit(self, request: Request) -> None:
-        """Takes *request*, which ends in exactly one Outcome.
+        """Queues *request*, which gets exactly one Outcome.
 
-        One without a stream is run where time can be reserved for it now, else dropped
+        A request without a stream runs if time can be reserved for it now, and is otherwise dropped
         (``deadline``).
         """
         if request.stream < 0:
@@ -202,15 +203,16 @@ class Executor:
                 outcomes = [Outcome(request, dropped="queue")]
             else:
                 outcomes = self._take_drops()
-            self._wake.notify_all()  # a lane may leave it to another that ends it sooner
+            self._wake.notify_all()  # all lanes: one may defer to another that finishes sooner
         if outcomes:
             self._report(outcomes)
 
     def quote(
         self, model: Runnable, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
     ) -> int | None:
-        """Returns when such a group would end if :meth:`reserve` took it; None where it would be
-        too late."""
+        """Returns when a group would finish if it were reserved now, or None if it
+        would be late.
+        """
         with self._wake:
             if self._stopping:
                 return None
@@ -221,11 +223,11 @@ class Executor:
     def reserve(
         self, model: Runnable, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
     ) -> GroupReservation | None:
-        """Reserves time for a group that is kept if :meth:`claim` comes by *release_ns*; None where
-        it cannot.
+        """Reserves time for a group, guaranteed if :meth:`claim` is called by *release_ns*.
 
-        *model* is one that this executor has. More items than a batch holds are several jobs. The
-        reservation expires 100 ms after *release_ns*.
+        Returns None if the group cannot meet its deadline. *model* must have been added. A group
+        larger than one batch becomes several jobs. The reservation expires 100 ms after
+        *release_ns*.
         """
         with self._wake:
             if self._stopping:
@@ -235,22 +237,21 @@ class Executor:
             )
 
     def cancel(self, reserved: GroupReservation) -> None:
-        """Gives the time back; does nothing where it was claimed or has expired."""
+        """Releases a reservation. Does nothing if it was claimed or has expired."""
         with self._wake:
             self._reservations.cancel(reserved)
 
     def claim(self, requests: Sequence[Request], reserved: GroupReservation) -> bool:
-        """Runs *requests* in the time of *reserved*: from here each ends in one Outcome, as if
-        submitted.
+        """Runs *requests* in the time of *reserved*. Each then gets one Outcome, as if submitted.
 
-        The requests are for the card that was reserved for, and have its number of pictures
-        together. Returns False where the reservation was cancelled, claimed or has expired; then
-        nothing was taken. Raises UsageError where the pictures are not as many as were reserved
-        for.
+        The requests must be for the reserved model. Returns False, without taking them, if the
+        reservation was cancelled, claimed or has expired. Raises UsageError if their total number
+        of images differs from the reserved number.
         """
         if sum(len(request.pictures) for request in requests) != reserved.items:
             raise UsageError(
-                f"a reservation for {reserved.items} pictures is claimed for another number"
+                f"a reservation for {reserved.items} images was claimed with a different number "
+                "of images"
             )
         now = time.monotonic_ns()
         for request in requests:
@@ -266,7 +267,7 @@ class Executor:
                 except KeyError:
                     del self._requests[job]
                     if reservation is reserved.reservations[0]:
-                        return False  # they have one release: the others have expired too
+                        return False  # same release time, so the others have expired too
                     raise
             outcomes = self._take_drops()
             self._wake.notify_all()
@@ -275,8 +276,9 @@ class Executor:
         return True
 
     def cost_ns(self, model: Runnable, items: int) -> int:
-        """Returns the upper estimate of what *items* take, alone on the device; 0 if it has no
-        *model*."""
+        """Returns the upper time estimate for *items* on an idle device, or 0 for an unknown
+        *model*.
+        """
         with self._wake:
             if model not in self._models:
                 return 0
@@ -284,8 +286,9 @@ class Executor:
             return sum(self._models.cost_upper(model, size) for size in sizes)
 
     def rate(self, model: Runnable) -> float:
-        """Returns the pictures of *model* that it could do a second with nothing else to do; 0 if
-        it has no *model*."""
+        """Returns the maximum throughput of *model* in images per second, or 0 for an unknown
+        model.
+        """
         with self._wake:
             number = self._models.numbers.get(model)
             if number is None:
@@ -294,7 +297,7 @@ class Executor:
             return max(1e9 * n / max(1, self._scheduler.cost(number, n)) for n in sizes)
 
     def backlog_ns(self, now_ns: int) -> int:
-        """Returns how long what runs, is queued and is reserved will take, by mean costs."""
+        """Returns the time to finish all running, queued and reserved work, by mean costs."""
         with self._wake:
             work = self._reservations.work(now_ns)
             for requests in self._requests.values():
@@ -306,12 +309,12 @@ class Executor:
             return total // max(1, len(self._serving))
 
     def utilisation(self) -> float:
-        """Returns the part of the last two seconds or so that something ran, 0 to 1."""
+        """Returns the utilisation over about the last two seconds, from 0 to 1."""
         with self._wake:
             return self._advance(time.monotonic_ns())
 
     def _advance(self, now_ns: int) -> float:
-        """Counts the time since the last call as it was; returns how busy the devices are."""
+        """Accounts for the time since the last call, and returns the utilisation."""
         devices = max(1, len(self._failover.devices))
         return self._busy.advance(now_ns, min(1.0, len(self._active) / devices))
 
@@ -319,12 +322,13 @@ class Executor:
         return list(self._failover.devices.values())
 
     def waiting(self) -> int:
-        """Returns how many requests were submitted and have not ended."""
+        """Returns the number of queued jobs."""
         return len(self._requests)
 
     def stop(self, timeout: float) -> bool:
-        """Ends what is running, drops what waits as ``shutdown``. Returns False if *timeout* ran
-        out."""
+        """Completes running batches and drops queued ones (``shutdown``). Returns False
+        on timeout.
+        """
         with self._wake:
             self._stopping = True
             self._scheduler.shutdown()
@@ -344,13 +348,13 @@ class Executor:
             wanted = [request for request in requests if not request.abandoned()]
             settled = runnable_of(requests[0]).settled
             outcomes, clean = self._failover.run(wanted, active.device) if wanted else ([], False)
-            # What a smaller batch took says nothing about the cost of this one.
+            # The duration of a reduced batch must not update the cost of the planned one.
             left = [r for r in requests if r not in wanted]
             clean = clean and settled and not left and all(o.error is None for o in outcomes)
             outcomes += [Outcome(request, dropped="cancelled") for request in left]
             if not self._end(lane, active, outcomes, clean=clean):
-                return  # it was given up, and another thread has this lane
-            # This thread may wait long for its next batch: it must not keep what it had.
+                return  # the batch was abandoned, and another thread has this lane
+            # Release the frames now: this thread may wait a long time for its next batch.
             del active, requests, wanted, left, outcomes
 
     def _next(self, lane: int) -> ActiveBatch | None:
@@ -368,7 +372,8 @@ class Executor:
                     active = ActiveBatch(answer, requests, device, now)
                     self._active[lane] = active
                 elif not outcomes:
-                    # An int is the instant to look again; None, that a submit will wake us.
+                    # An int is the time to poll again. None means that a submit will wake this
+                    # thread.
                     wait = None if answer is None else max(0.0, (answer - now) / 1e9)
                     self._wake.wait(wait)
             if outcomes:
@@ -385,7 +390,7 @@ class Executor:
         clean: bool = False,
         hung: bool = False,
     ) -> bool:
-        """Reports how a batch ended; returns False where that was done before."""
+        """Reports a batch's outcomes. Returns False if they were already reported."""
         took = outcomes[0].batch_ns if outcomes else 0
         with self._wake:
             if self._active.get(lane) is not active:
@@ -394,25 +399,25 @@ class Executor:
             self._advance(now)
             del self._active[lane]
             if not hung:
-                self._serving.add(lane)  # if it had been given up, it is back all the same
+                self._serving.add(lane)  # it may have been marked as hung just before returning
             self._scheduler.done(active.batch.id, now, took_ns=took, ok=clean)
             if clean:
                 self._models.align(runnable_of(active.requests[0]), lane, active.device)
             outcomes = self._gathered(outcomes)
             self._wake.notify_all()
         for request in active.requests:
-            request.pictures = ()  # they may lie in a slot of the ring
+            request.pictures = ()  # they may hold a ring slot
         self._report(outcomes)
         return True
 
     def _watch(self) -> None:
-        """Gives up batches that hang, where another device can do their work."""
+        """Abandons hung batches, so that another device can run them."""
         now = time.monotonic_ns()
         while not self._stopping:
             with self._wake:
                 self._wake.wait(_LOOK_S)
                 due, now = now + int(_LOOK_S * 1e9), time.monotonic_ns()
-                for active in self._active.values():  # what held this thread up held theirs up too
+                for active in self._active.values():  # a stall of this thread stalled the lanes too
                     active.limit_ns += max(0, now - due)
                 hung = [(lane, a) for lane, a in self._active.items() if a.limit_ns < now]
                 for lane, active in hung:
@@ -427,7 +432,7 @@ class Executor:
                 self._start_lanes(active.device)
 
     def _changed(self, device: DeviceState) -> None:
-        """Takes *device* from the scheduler's models, or gives it back to them."""
+        """Updates the scheduler after *device* was lost or has recovered."""
         with self._wake:
             self._models.update(device)
             if device.lost is None:
@@ -435,7 +440,9 @@ class Executor:
             self._wake.notify_all()
 
     def _has_device(self, model: Runnable) -> bool:
-        """Returns whether the device of *model* is there; it is added where there is room."""
+        """Adds the device of *model* if lanes are left. Returns whether the executor has the
+        device.
+        """
         devices, name = self._failover.devices, model.runs_on
         if name not in devices:
             first = sum(len(device.lanes) for device in devices.values())
@@ -452,7 +459,7 @@ class Executor:
         return True
 
     def _start_lanes(self, device: DeviceState) -> None:
-        """Starts the threads that *device* lacks, and the watch over several devices."""
+        """Starts the missing threads of *device*, and the watchdog if there are several devices."""
         if self._stopping:
             return
         for lane in device.lanes:
@@ -470,7 +477,7 @@ class Executor:
 
     def _new_job(self, requests: tuple[Request, ...]) -> int:
         if any(request.exact for request in requests):
-            # Whoever asks wants the bytes that the first instance gives.
+            # Exact requests need the bytes that the first instance produces.
             self._models.keep_to_first(runnable_of(requests[0]))
         job = self._next_job
         self._next_job += 1
@@ -505,7 +512,7 @@ class Executor:
         )
 
     def _gathered(self, outcomes: list[Outcome]) -> list[Outcome]:
-        """Counts *outcomes*, those of parts put together to those of whole requests."""
+        """Merges the outcomes of split requests, and counts the completed requests."""
         whole: list[Outcome] = []
         for outcome in outcomes:
             request = outcome.request

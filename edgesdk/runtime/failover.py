@@ -1,7 +1,7 @@
-"""Runs batches on the devices of a node: second tries, and devices that come back.
+"""Runs batches on a node's devices, with failover and recovery.
 
-A device that vanishes, hangs or fails costs its batch a second try on the next best one. It gets no
-more work until a test inference succeeds on it again, which is tried by itself.
+If a device disappears, hangs or fails, its batch is retried on the next best device. The failed
+device gets no work until an automatic test inference succeeds on it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _seldom = ThrottledLogger(log)
 
-# So many batches in succession that fail on one device and not on another are the device's fault.
+# A device is considered faulty after this many consecutive batches fail on it but succeed on
+# another.
 _FAILURES = 3
 _PATIENCE_NS = 500_000_000
 _FIRST_LOOK_S, _LAST_LOOK_S = 0.2, 10.0
@@ -43,8 +44,11 @@ _MEMORY_NS = 2_000_000_000
 
 @dataclass(eq=False)
 class DeviceState:
-    """Describes a device of an executor. *lost* says why it gets no work; None while it does.
-    *last_loss* stays when it is back. *executed* counts requests."""
+    """Holds the state of an executor's device.
+
+    *lost* is the error that took it out of service, or None while it works. *last_loss* remains
+    after recovery. *executed* counts requests.
+    """
 
     name: str
     lanes: tuple[int, ...]
@@ -55,14 +59,14 @@ class DeviceState:
 
 
 class BusyShare:
-    """Measures how busy devices are, 0 to 1; older times weigh less (2 s). Not thread-safe."""
+    """Measures utilisation from 0 to 1, as a moving average over 2 s. Not thread-safe."""
 
     def __init__(self) -> None:
         self._share = 0.0
         self._at_ns = 0
 
     def advance(self, now_ns: int, busy: float) -> float:
-        """Returns the share up to *now_ns*; *busy* is the one since the last call."""
+        """Returns the average up to *now_ns*; *busy* is the utilisation since the last call."""
         past = math.exp(min(0, self._at_ns - now_ns) / _MEMORY_NS)
         self._share = past * self._share + (1.0 - past) * busy
         self._at_ns = now_ns
@@ -71,8 +75,10 @@ class BusyShare:
 
 @dataclass(eq=False)
 class ActiveBatch:
-    """Describes a batch at work on *device* since *now_ns*. It may take eight times what is
-    expected, and half a second: beyond *limit_ns* it hangs."""
+    """Describes a batch that started on *device* at *now_ns*.
+
+    It counts as hung after *limit_ns*: eight times its expected duration plus half a second.
+    """
 
     batch: Batch
     requests: Sequence[Request]
@@ -85,9 +91,10 @@ class ActiveBatch:
 
 
 def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
-    """Runs *requests* as one batch, on *model*, an instance of what they ask for.
+    """Runs *requests* as one batch on *model*, an instance of their model.
 
-    Where that fails, runs each alone: one bad frame must not fail its neighbours.
+    If the batch fails, each request is retried alone, so that one bad frame does not fail the
+    others.
     """
     started = time.monotonic_ns()
     try:
@@ -110,14 +117,14 @@ def _run_together(requests: Sequence[Request], model: Runnable, started: int) ->
     execution = None if model is requests[0].model else model.execution()
     counts = [len(request.pictures) for request in requests]
     if len(requests) > 1:
-        for request in requests:  # each may have to run alone, and the ring needs its slots
+        for request in requests:  # copy for a possible retry, and free the ring's slots
             request.pictures = model.shrink(request.pictures)
     inputs, geometries = model.encode(
         [p for request in requests for p in request.pictures],
         exact=any(request.exact for request in requests),
     )
     if len(requests) == 1 and not isinstance(requests[0].pictures[0], ResizedImage):
-        # The pixels are not needed any more: from here their slot in the ring is free.
+        # Dropping the pixels frees their slot in the ring.
         requests[0].pictures = ()
     encoded = time.monotonic_ns()
     outputs = model.infer(inputs, max(request.submitted_ns for request in requests))
@@ -150,7 +157,7 @@ def _is_fault(error: BaseException | None) -> bool:
 class Failover:
     """Runs batches on the devices of one executor. Thread-safe.
 
-    *changed* is called, without locks held, with a device that was lost or has returned.
+    *changed* is called, without locks held, with a device that was lost or has recovered.
     """
 
     def __init__(self, changed: Callable[[DeviceState], None]) -> None:
@@ -161,15 +168,16 @@ class Failover:
         self._stopping = threading.Event()
 
     def know(self, model: Runnable, instances: Sequence[Runnable]) -> None:
-        """Notes which instance of *model* each device runs."""
+        """Records the instance of *model* that each device runs."""
         self._instances[model] = {one.runs_on: one for one in instances}
 
     def forget(self, model: Runnable) -> None:
         self._instances.pop(model, None)
 
     def costs_ns(self, model: Runnable) -> dict[int, list[int]]:
-        """Returns by lane what 1, 2, ... items of *model* take at first; the quickest device that
-        works comes first."""
+        """Returns the initial costs of 1, 2, ... items of *model* by lane, fastest working device
+        first.
+        """
         found = []
         for name, one in self._instances[model].items():
             each = [
@@ -181,18 +189,18 @@ class Failover:
         return {lane: each for _, each, lane in sorted(found)}
 
     def run(self, requests: Sequence[Request], device: DeviceState) -> tuple[list[Outcome], bool]:
-        """Runs *requests* as one batch on *device*, and what fails there on the next best one.
+        """Runs *requests* as one batch on *device*, and retries failures on the next best device.
 
-        Returns the outcomes, and whether the device did all of it.
+        Returns the outcomes, and whether *device* completed the batch without a fault.
         """
         model = runnable_of(requests[0])
         every = self._instances[model]
         if len(every) > 1:
-            for request in requests:  # a second try needs pictures, and the ring its slots
+            for request in requests:  # copy for a possible retry, and free the ring's slots
                 request.pictures = model.shrink(request.pictures)
         if device.lost is None:
             outcomes = run_batch(requests, every.get(device.name, every[model.runs_on]))
-        else:  # the only one of this model
+        else:  # this model has no other device
             outcomes = [Outcome(request, error=device.lost) for request in requests]
         device.executed += sum(outcome.values is not None for outcome in outcomes)
         failed = [outcome for outcome in outcomes if _is_fault(outcome.error)]
@@ -209,8 +217,9 @@ class Failover:
         return [o for o in outcomes if o not in failed] + (again or failed), False
 
     def second_try(self, requests: Sequence[Request], lost: DeviceState) -> list[Outcome]:
-        """Runs *requests* on the quickest device but *lost*; where there is none, returns
-        nothing."""
+        """Runs *requests* on the fastest device other than *lost*. Returns no outcomes if there is
+        none.
+        """
         every = self._instances[runnable_of(requests[0])]
         others = [
             one
@@ -228,24 +237,24 @@ class Failover:
         return outcomes
 
     def lose(self, device: DeviceState, error: BackendError) -> None:
-        """Gives *device* no more work until it answers again."""
+        """Takes *device* out of service until it responds again."""
         with self._lock:
             if device.lost is not None or self._stopping.is_set():
                 return
             device.lost = device.last_loss = error
         others = [d.name for d in self.devices.values() if d.lost is None]
-        work = f"{', '.join(others)} does its work" if others else "nothing else can do its work"
-        log.warning("device %s is lost: %s; %s until it is back", device.name, error, work)
+        work = f"failing over to {', '.join(others)}" if others else "no other device can take over"
+        log.warning("device %s is lost: %s; %s until it recovers", device.name, error, work)
         self._changed(device)
         name = f"return-{device.name}"
         threading.Thread(target=self._await_return, args=(device,), name=name, daemon=True).start()
 
     def hung(self, active: ActiveBatch) -> list[Outcome]:
-        """Gives up a batch that does not return; returns its outcomes from another device."""
+        """Abandons a hung batch, and returns the outcomes of retrying it on another device."""
         device = active.device
-        error = DeviceLost(f"{device.name} does not answer", device=device.name)
+        error = DeviceLost(f"{device.name} does not respond", device=device.name)
         self.lose(device, error)
-        # The hanging thread may still look at the requests that it was given.
+        # Retry with copies: the hung thread may still read the original requests.
         requests = [replace(request) for request in active.requests]
         again = self.second_try(requests, device)
         if not again:
@@ -265,12 +274,12 @@ class Failover:
                     if device.name in every:
                         every[device.name].revive()
             except EdgeError as error:
-                log.debug("device %s is not back: %s", device.name, error)
+                log.debug("device %s has not recovered: %s", device.name, error)
                 continue
             except Exception:
-                log.exception("device %s cannot be tried", device.name)
+                log.exception("device %s cannot be probed", device.name)
                 continue
-            log.warning("device %s is back after %.1f s", device.name, time.monotonic() - began)
+            log.warning("device %s recovered after %.1f s", device.name, time.monotonic() - began)
             device.lost, device.failures = None, 0
             self._changed(device)
             return

@@ -1,4 +1,4 @@
-"""Lets the cameras of a node tell each other whom they see, where an application asks for it."""
+"""Shares identities between a node's cameras, for applications that use re-identification."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class NodeIdentities:
                 mark_folder(file.parent, _FORMAT)
                 write_atomically(file, msgspec.json.encode(counts))
             except (OSError, UsageError) as error:
-                log.warning("how long people take between cameras cannot be saved: %s", error)
+                log.warning("travel times between cameras cannot be saved: %s", error)
 
 
 def _read_travel(file: Path | None) -> TravelTimes:
@@ -109,7 +109,9 @@ def _read_travel(file: Path | None) -> TravelTimes:
         return TravelTimes()
     except (OSError, msgspec.DecodeError) as error:
         log.warning(
-            "%s cannot be read, so the times between cameras are learnt anew: %s", file, error
+            "%s cannot be read, so travel times between cameras will be learnt again: %s",
+            file,
+            error,
         )
         return TravelTimes()
 

@@ -1,4 +1,4 @@
-"""Runs the inferences of all cameras: executors, models, users' operators, and other nodes."""
+"""Routes the inferences of all cameras to executors, custom operators and peers."""
 
 from __future__ import annotations
 
@@ -46,51 +46,51 @@ Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
 
 
 class ClusterMember(Protocol):
-    """Decides for each inference of a live camera, and each call of a user's operator without
-    state, on which node it runs.
+    """Routes each inference of a live camera, and each stateless custom operator call, to a node.
 
-    A request that it was given ends in at least one Outcome, told by ``node.report``: from here, by
-    :meth:`Executor.submit` or :meth:`Executor.claim` (which report by themselves), from a peer, or
-    dropped. The first one counts; later ones with values are counted as duplicates and reach
-    nobody, so what was given up on a peer may be run here at once.
+    Every request gets at least one Outcome through ``node.report``: from the local executor
+    (:meth:`Executor.submit` and :meth:`Executor.claim` report it themselves), from a peer, or as a
+    drop. Only the first outcome counts. Later ones with values are counted as duplicates and
+    discarded, so a request that was abandoned on a peer can be retried locally at once.
 
-    The pixels of ``request.pictures`` lie in the camera's ring, whose slots are few: copy what is
-    kept or sent soon (``model.codec.shrink``, or an operator's ``shrink``), after which the request
-    can run here all the same.
+    The pixels of ``request.pictures`` are in the camera's ring, which has few slots. Copy them
+    early if they are queued or sent (``model.codec.shrink``, or an operator's ``shrink``); the
+    request can still run locally afterwards.
     """
 
     def join(self, node: Node) -> None:
-        """Begins to find other nodes, and to be found, while *node* loads its models. Raises
-        EdgeError where it cannot listen; then it needs no :meth:`close`."""
+        """Starts peer discovery while *node* loads its models.
+
+        Raises EdgeError if it cannot listen; :meth:`close` is then unnecessary.
+        """
         ...
 
     def attach(self) -> None:
-        """Begins to serve: models are loaded, executors are there, no request came yet."""
+        """Starts serving. Called once models and executors are ready, before the first request."""
         ...
 
     def place(self, request: Request) -> None:
-        """Takes *request*, which has terms. On the dispatcher's thread: must not block."""
+        """Routes *request*, which has terms. Runs on the dispatcher and must not block."""
         ...
 
     def exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
-        """Tells other nodes how this one's cameras fare; returns how theirs do, as far as is known.
+        """Publishes this node's load pressure to its peers, and returns their last known pressure.
 
-        Called once a second, on the dispatcher's thread, where an application may be less exact."""
+        Called once per second on the dispatcher, if an application allows degradation.
+        """
         ...
 
     def close(self) -> None:
-        """Ends within 0.3 s; no more requests come. What it has under way may be reported, or
-        not."""
+        """Stops within 0.3 s. No more requests follow; those in flight may go unreported."""
         ...
 
 
 class ExecutorPool:
-    """Holds the executor of a node's devices, and the streams, models and applications that it
-    knows.
+    """Holds the executor of a node's devices, with its streams, models and applications.
 
-    *report* is the executor's. *operator_registry* is given where a member decides on inferences of
-    live cameras and on users' operators: these have terms instead of streams, and the executor has
-    one lane. Any thread; :meth:`connect` and what undoes it, one at a time.
+    *report* is passed to the executor. *operator_registry* is given if a cluster member routes live
+    inferences and custom operators. These then have terms instead of streams, and the executor has
+    one lane. Thread-safe, except that :meth:`connect` and its inverse must not run concurrently.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class ExecutorPool:
         operator_registry: OperatorRegistry | None = None,
     ) -> None:
         self.executors: Mapping[str, Executor] = {}
-        """By device: one for all, as soon as there is a model."""
+        """By device name. One executor serves all devices; it is created with the first model."""
         self._operator_registry = operator_registry
         self._report = report
         self._lock = threading.Lock()
@@ -109,11 +109,11 @@ class ExecutorPool:
 
     @property
     def executor(self) -> Executor:
-        """Returns the executor; there is one as soon as there is a model."""
+        """Returns the executor, which exists once a model has been added."""
         return next(iter(self.executors.values()))
 
     def utilisation(self) -> float:
-        """Returns the share of the last seconds in which it worked, 0 to 1."""
+        """Returns the utilisation over the last few seconds, from 0 to 1."""
         return max((one.utilisation() for one in self.executors.values()), default=0.0)
 
     def add_model(self, model: LoadedModel) -> int:
@@ -121,7 +121,7 @@ class ExecutorPool:
         with self._lock:
             if not self.executors:
                 alone = self._operator_registry is not None or isinstance(model, StandInModel)
-                # One more than run at once: its batch is encoded, or decoded, meanwhile.
+                # One lane more than concurrent inferences, for encoding and decoding.
                 lanes = 1 if alone else max(one.lanes for one in model.instances)
                 executor = Executor(model.runs_on, self._report, lanes=lanes, devices=MAX_LANES)
                 self.executors = {model.runs_on: executor}
@@ -147,11 +147,11 @@ class ExecutorPool:
         models: Mapping[str, KnownModel],
         spec: NodeSpec,
     ) -> dict[int, Port]:
-        """Returns the ports of *graph*, by stage index, with a scheduler's stream for each.
+        """Returns the ports of *graph* by stage index, with a scheduler stream for each.
 
-        *models* are by card digest. Raises AdmissionRefused, with the operator and the figure,
-        where a deadline cannot be kept on this node, and UsageError where a model is not here and
-        must be; then nothing is left of them.
+        *models* is keyed by card digest. Raises AdmissionRefused, naming the operator and the
+        required time, if this node cannot meet a deadline, and UsageError if a model must be local
+        but is not loaded. After an error, no streams remain.
         """
         lossless = spec.sources[graph.camera].lossless
         camera = spec.cameras[graph.camera]
@@ -172,7 +172,7 @@ class ExecutorPool:
                 else:
                     raise UsageError(
                         f"camera {graph.camera} waits for each result (pace=fast), so it needs "
-                        f"model {model.card.name!r} on this node, which has no room for it"
+                        f"model {model.card.name!r} on this node, which has no capacity for it"
                     )
                 ports[stage.index] = port
         except BaseException:
@@ -186,16 +186,16 @@ class ExecutorPool:
         return ports
 
     def disconnect(self, ports: Mapping[int, Port]) -> None:
-        """Removes the streams of *ports*; what is queued there is dropped (``shutdown``)."""
+        """Removes the streams of *ports*; their queued requests are dropped (``shutdown``)."""
         for port in ports.values():
             if port.stream != NO_STREAM:
                 self.executor.remove_stream(port.stream)
 
     def weigh(self, plan: ExecutionPlan) -> None:
-        """Gives the applications of *plan* their weights, and forgets those that it lacks."""
+        """Applies the weights of the applications in *plan*, and removes all other applications."""
         for app, (number, before) in list(self._apps.items()):
             if app not in plan.applications:
-                # While a batch of it runs it has to wait for the next time.
+                # If one of its batches is running, it is removed on the next call.
                 with contextlib.suppress(UsageError):
                     self.executor.remove_app(number)
                     del self._apps[app]
@@ -231,7 +231,7 @@ class ExecutorPool:
 
 
 def _weight(plan: ExecutionPlan, app: str) -> float:
-    """Weights matter relative to each other only; the scheduler takes 0.001 to 1000."""
+    """Scales the weight of *app* to the scheduler's range, 0.001 to 1000. Only ratios matter."""
     heaviest = max(found.weight for found in plan.applications.values())
     return max(0.001, 1000 * plan.applications[app].weight / heaviest)
 
@@ -253,12 +253,11 @@ def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach) -> Terms:
 
 
 class InferenceService:
-    """Runs the inferences of all pipelines, and the operators that users bring: here, or where
-    *member* says.
+    """Runs the inferences and custom operators of all pipelines, locally or through *member*.
 
-    *post* runs calls on the dispatcher, which owns this object but for :meth:`submit` and
-    :meth:`report`. *device*: an emulated one that all models run on. *ledger* is the node's, and
-    *state* its folder.
+    *post* runs calls on the dispatcher, which owns this object except for :meth:`submit` and
+    :meth:`report`. *device* is an emulated accelerator that runs all models. *ledger* and *state*
+    are the node's ledger and state directory.
     """
 
     def __init__(
@@ -300,14 +299,14 @@ class InferenceService:
         self._decoders: dict[str, str] = {}
 
     def note_sources(self, sources: Mapping[str, Source], cameras: Iterable[str]) -> None:
-        """Notes what decodes *cameras*, which begin with these *sources*."""
+        """Records the decoders of *cameras*, which are starting with these *sources*."""
         for camera in cameras:
             self._decoders[camera] = decoder_of(sources[camera])
             for key in [key for key in self._provenance if key[1] == camera]:
                 del self._provenance[key]
 
     def close_member(self) -> None:
-        """Gives the member no more requests, and closes it. Any thread."""
+        """Stops routing requests to the member, and closes it. Any thread."""
         member, self.member = self.member, None
         if member is not None:
             member.close()
@@ -320,15 +319,17 @@ class InferenceService:
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
     ) -> None:
-        """Submits one group of pictures, or one call of a user's operator; *done* is called on the
-        dispatcher."""
+        """Submits one group of images or one custom operator call. *done* runs on the
+        dispatcher.
+        """
         request = Request(port.stream, port.model, pictures, deadline_ns, done, port.options)
         request.captured_ns, request.terms, request.exact = captured_ns, port.terms, port.exact
         self.submit(request)
 
     def submit(self, request: Request) -> None:
-        """Gives *request* to the member if it has terms, else, or where there is none, to this
-        node's executor; ``request.done`` is called on the dispatcher. Any thread."""
+        """Passes *request* to the member if there is one and the request has terms, otherwise to
+        the local executor. ``request.done`` runs on the dispatcher. Any thread.
+        """
         member = self.member
         try:
             if member is not None and request.terms is not None:
@@ -338,14 +339,14 @@ class InferenceService:
             else:
                 self.report([Outcome(request, dropped="shutdown")])
         except Exception as error:
-            log.exception("a request was not placed")
+            log.exception("a request could not be routed")
             self.report([Outcome(request, error=error)])
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
-        """Takes the outcomes of requests, from executors and routers. Any thread.
+        """Accepts request outcomes from executors and routers. Any thread.
 
-        Requests of other nodes and programs are told at once, on the caller's thread: somebody
-        waits for them. Those of this node's cameras are told on the dispatcher's.
+        Requests from peers and pool clients complete immediately on the caller's thread, because
+        their sender is waiting. Requests from this node's cameras complete on the dispatcher.
         """
         calls = []
         for outcome in outcomes:
@@ -361,7 +362,9 @@ class InferenceService:
             self._post(calls)
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
-        """Returns the entry of what does *stage* here; None where its model never was here."""
+        """Returns the provenance of *stage* when run locally, or None if its model was never
+        loaded.
+        """
         key = stage.planned.id, camera
         found = self._provenance.get(key)
         if found is None:
@@ -376,8 +379,7 @@ class InferenceService:
         return found
 
     def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance:
-        """Returns the entry of what did *stage* on another node, or on another device of this
-        one."""
+        """Returns the provenance of *stage* when run on a peer or on another local device."""
         ran = outcome.execution
         assert ran is not None
         offload = None
@@ -394,7 +396,7 @@ class InferenceService:
         return provenance(stage.planned, ran, decoder=self._decoders[camera], offload=offload)
 
     def box(self) -> BoxView:
-        """Describes what this node can do for other programs, and how busy it is. Any thread."""
+        """Returns this node's capacity and load for the detector pool. Any thread."""
         executors = list(self.executor_pool.executors.values())
         possible: dict[str, float] = {}
         devices: dict[str, None] = {}
@@ -417,20 +419,21 @@ class InferenceService:
     def observed(
         self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
     ) -> None:
-        """Shows a frame with its results to previews and observers."""
+        """Passes a frame and its results to previews and observers."""
         self._previews.show(camera, info, view, results)
         for observer in self.observers if results else ():
             observer(camera, info, view, results)
 
     def _execution(self, planned: PlannedOperator) -> Execution | None:
-        """Returns what runs *planned* on this node, without the node's name; None if it never
-        ran."""
+        """Returns the local execution of *planned*, without the node name; None if it never ran."""
         if planned.custom is not None:
             return execution_of(planned.custom)
         return self.model_manager.executions.get(planned.card_digest or "")
 
     def _settle(self, request: Request, outcome: Outcome) -> None:
-        """Tells the first outcome of *request*, and counts it. Any thread."""
+        """Delivers the first outcome of *request*, and counts later ones as duplicates.
+        Any thread.
+        """
         with self._settling:
             first, request.ended = not request.ended, True
             if not first and outcome.values is not None and request.terms is not None:
@@ -449,4 +452,4 @@ def _tell(request: Request, outcome: Outcome) -> None:
     try:
         request.done(outcome)
     except Exception:
-        log.exception("the handler of a request's outcome failed")
+        log.exception("a request's completion handler failed")

@@ -1,7 +1,7 @@
-"""Makes inferences less exact while not all frames can have a result in time, and more exact again.
+"""Degrades inferences gracefully while frames miss their deadlines, and restores them afterwards.
 
-What may be done instead of an inference, and what it costs in accuracy, was measured on the
-camera's own pictures (``edgesdk ladder``) and lies in the node's state.
+The alternatives and their accuracy are measured on each camera's recordings by ``edgesdk ladder``,
+and stored in the node's state directory.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def with_ladders(
     emulated = spec.config.emulated
     if emulated is not None and len(found.models) > emulated.residents:
         log.warning(
-            "%s has no room for cheaper models too: results stay exact, and may be late",
+            "%s has no capacity to load cheaper models: results keep full accuracy and may be late",
             emulated.name,
         )
         return plan
@@ -119,8 +119,8 @@ def with_ladders(
         own = (p for p in plan.operators if p.camera == camera and name in p.applications)
         if not any((p.camera, p.id) in measured for p in own):
             log.warning(
-                "%s may be less exact on %s, but nobody has measured what that costs: "
-                "edgesdk ladder APP --camera %s",
+                "%s allows degradation on %s, but no ladder has been measured; run: edgesdk "
+                "ladder APP --camera %s",
                 name,
                 camera,
                 camera,

@@ -1,7 +1,7 @@
-"""Counts how long things take, in bounded memory.
+"""Records latencies in a histogram of fixed size.
 
 Buckets grow by 1/16 of a power of two (as in HdrHistogram), so a quantile is at most 4.5 % above
-the true one; a histogram is 1,040 integers however many values it has seen.
+the true value. A histogram is always 1,040 integers.
 """
 
 from __future__ import annotations

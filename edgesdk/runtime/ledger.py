@@ -1,9 +1,9 @@
-"""Accounts for every frame: it ends exactly once, and the counters add up at every moment.
+"""Accounts for every frame: each has exactly one outcome, and the counters always add up.
 
-The unit is (application, camera, incarnation, sequence). A :class:`Channel` keeps the books of one
-application on one camera; a :class:`Ledger` holds all channels of a node. The :class:`Journal` has
-the open entries in a mapped file, so that a later process finds them after a crash; and
-:func:`read_tail` finds which of them had reached the results all the same.
+The unit is (application, camera, incarnation, sequence). A :class:`Channel` counts one application
+on one camera, and a :class:`Ledger` holds all channels of a node. The :class:`Journal` keeps open
+entries in a memory-mapped file, so that the next process finds them after a crash.
+:func:`read_tail` determines which of them had already reached the results file.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from edgesdk.records import FrameState, ResultRecord
 from edgesdk.stores import check_version
 
 _LOOKS = 1000
-_FORMAT = 1  # of both files of a journal
+_FORMAT = 1  # the version of both journal files
 _MAGIC = b"EDGEJRN%d" % _FORMAT
 _ANY_MAGIC = re.compile(rb"EDGEJRN(\d{1,9})")
 _HEADER = 4096
@@ -42,16 +42,18 @@ _FIELDS = struct.Struct("<IIQQQII")  # channel + 1, incarnation, sequence, utc, 
 _SLOTS = 8192
 _MAX_NAMES = 1 << 20
 _ANOTHER_FOLDER = (
-    'give this one a folder of its own: state = "DIR" under [node] in its configuration, or '
-    "edgesdk run --state DIR"
+    'give this process a separate state directory: state = "DIR" under [node] in its '
+    "configuration, or edgesdk run --state DIR"
 )
-# Far more than the records that can be between the ledger and a file.
+# Far larger than the records that can be in transit between the ledger and a file.
 _TAIL_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Describes the end of one entry; ``dropped`` and ``failed`` have a *reason*, and only they."""
+    """Describes an entry's outcome. Only ``dropped`` and ``failed`` have a *reason*,
+    and they must.
+    """
 
     state: FrameState
     reason: str | None = None
@@ -65,9 +67,9 @@ class End:
 class LedgerCounts:
     """Counts the frames of one application on one camera.
 
-    ``captured = skipped_sample + held + passed`` and ``passed = ok + late + dropped + failed +
-    open``; :meth:`snapshot` shows them so at every moment. ``duplicate`` counts results that came
-    after another one of the same work, and is part of no sum.
+    In every :meth:`snapshot`, ``captured = skipped_sample + held + passed`` and ``passed = ok +
+    late + dropped + failed + open``. ``duplicate`` counts second results for the same work and is
+    part of neither sum.
     """
 
     captured: int = 0
@@ -82,12 +84,12 @@ class LedgerCounts:
     duplicate: int = 0
 
     def snapshot(self) -> LedgerCounts:
-        """Returns a copy in which the two sums hold, while the dispatcher counts on. Any thread."""
+        """Returns a consistent copy without locking the dispatcher. Any thread."""
         for _ in range(_LOOKS):
             found = LedgerCounts(*_read_counts(self))
             if found.balanced():
                 break
-            time.sleep(0)  # the dispatcher is between two of them
+            time.sleep(0)  # let the dispatcher finish its update
         return found
 
     def balanced(self) -> bool:
@@ -98,7 +100,7 @@ class LedgerCounts:
         )
 
 
-_read_counts = attrgetter(*(count.name for count in fields(LedgerCounts)))  # all at one moment
+_read_counts = attrgetter(*(count.name for count in fields(LedgerCounts)))  # one atomic read
 
 
 class Channel:
@@ -136,8 +138,11 @@ class Channel:
         self.counts.open += 1
 
     def lose(self, frames: int, reason: str) -> None:
-        """Counts *frames* that were captured and gone before any selector saw them. Sampling would
-        have left out the same share of them as of those before."""
+        """Counts *frames* that were lost before any selector processed them.
+
+        The fraction that sampling has skipped so far is counted as skipped, and the rest as
+        dropped.
+        """
         counts = self.counts
         self._left_out += frames * counts.skipped_sample / (counts.captured or 1)
         skipped = int(self._left_out)
@@ -149,11 +154,11 @@ class Channel:
         self.dropped_by_reason[reason] += frames - skipped
 
     def close(self, info: FrameInfo, end: End) -> bool:
-        """Closes an open entry with *end*. Returns False, and counts a ``duplicate``, if it is not
+        """Closes an open entry with *end*. Returns False and counts a ``duplicate`` if it is not
         open.
 
-        The journal keeps the entry until :meth:`delivered`, so that a crash between the end and its
-        record shows as a failure and not as silence.
+        The journal keeps the entry until :meth:`delivered`, so that a crash before its record is
+        written is reported as a failure.
         """
         key = info.incarnation, info.sequence
         if key not in self._open:
@@ -167,7 +172,7 @@ class Channel:
         return True
 
     def delivered(self, info: FrameInfo) -> None:
-        """Forgets a closed entry, whose record has reached its sinks."""
+        """Removes a closed entry from the journal, once its record has reached the sinks."""
         slot = self._undelivered.pop((info.incarnation, info.sequence))
         if slot >= 0 and self._journal is not None:
             self._journal.closed(slot)
@@ -181,7 +186,7 @@ class Channel:
 
 
 class Ledger:
-    """Holds all channels of a node; ``journal`` remembers their open entries, if there is one."""
+    """Holds all channels of a node. The optional ``journal`` persists their open entries."""
 
     def __init__(self) -> None:
         self.journal: Journal | None = None
@@ -197,12 +202,12 @@ class Ledger:
             self._channels[app, camera] = Channel(app, camera, index, self.journal)
 
     def channel(self, app: str, camera: str) -> Channel:
-        """Returns the channel of *app* on *camera*, made at the first call."""
+        """Returns the channel of *app* on *camera*, creating it on first use."""
         self.add([(app, camera)])
         return self._channels[app, camera]
 
     def repeated(self, apps: Iterable[str], camera: str) -> None:
-        """Counts a second result of work for *apps* on *camera*, which went nowhere."""
+        """Counts a discarded second result for *apps* on *camera*."""
         for app in apps:
             if (app, camera) in self._channels:
                 self._channels[app, camera].counts.duplicate += 1
@@ -225,22 +230,23 @@ class UnfinishedEntry(NamedTuple):
 
 
 class Journal:
-    """Writes the open entries of one run to a mapped file, which outlives ``kill -9``.
+    """Writes the open entries of one run to a memory-mapped file that survives ``kill -9``.
 
-    One 64-byte slot an open entry, written and cleared by plain stores into the page cache: no
-    system call a frame. After a power cut the file holds whatever the kernel had written back; each
-    slot's checksum tells a torn one from a whole one.
+    Each open entry has a 64-byte slot, written and cleared by plain stores into the page cache, so
+    there is no system call per frame. After a power failure the file holds whatever the kernel had
+    written back, and a checksum per slot detects torn writes.
 
-    The files lie in *directory*, under *name*; only one process has them at a time. ``unfinished``
-    are the entries that an earlier process left, ``incarnations`` the last incarnation of each
-    camera that it knew: a later run starts above it, so that no key is used twice. Entries belong
-    to one thread. Raises SinkError if the files cannot be written, have a newer format, or another
-    process has them.
+    The files are in *directory*, named after *name*, and locked by one process at a time.
+    ``unfinished`` lists the entries that the previous process left open. ``incarnations`` has each
+    camera's last incarnation; the next run starts above it, so that no key is reused. Entries must
+    be opened and closed on one thread.
+
+    Raises SinkError if the files cannot be written, have a newer format, or are locked.
     """
 
     def __init__(self, directory: Path, name: str) -> None:
         self._channels: list[tuple[str, str]] = []
-        self._lock = threading.Lock()  # of the names
+        self._lock = threading.Lock()  # guards the names file
         self._slots_path = directory / f"{name}.open"
         self._names_path = directory / f"{name}.names.json"
         try:
@@ -254,7 +260,7 @@ class Journal:
             before = os.pread(self._fd, size, 0)
             if magic := _ANY_MAGIC.match(before):
                 check_version(self._slots_path, int(magic[1]), _FORMAT, SinkError)
-            # Space is reserved now: a full disk must not become a SIGBUS at a store later.
+            # Reserve the space now, or a full disk would cause SIGBUS on a later store.
             os.ftruncate(self._fd, 0)
             os.posix_fallocate(self._fd, 0, size)
             self._map = mmap.mmap(self._fd, size)
@@ -269,7 +275,7 @@ class Journal:
         except OSError as error:
             os.close(self._fd)
             raise SinkError(
-                f"{self._slots_path}: {error.strerror}; make room there, or {_ANOTHER_FOLDER}"
+                f"{self._slots_path}: {error.strerror}; free disk space there, or {_ANOTHER_FOLDER}"
             ) from None
         known = self._read_names()
         self.incarnations = dict(known.incarnations)
@@ -279,14 +285,15 @@ class Journal:
         self._write_names()
 
     def add(self, channels: Iterable[tuple[str, str]]) -> None:
-        """Adds *channels* (application, camera), numbered on from those before."""
+        """Appends *channels* (application, camera), continuing the numbering."""
         with self._lock:
             self._channels += channels
             self._write_names()
 
     def opened(self, channel: int, info: FrameInfo) -> int:
-        """Writes an entry down. Returns its slot, or -1 when all are in use (it is then not
-        remembered)."""
+        """Writes an entry and returns its slot. If all slots are in use, writes nothing and returns
+        -1.
+        """
         if not self._free:
             return -1
         slot = self._free.pop()
@@ -310,14 +317,18 @@ class Journal:
         self._free.append(slot)
 
     def note_incarnation(self, camera: str, incarnation: int) -> None:
-        """Writes down that *camera* reached *incarnation*, which is rare."""
+        """Records that *camera* reached *incarnation*. This is rare, so it rewrites the
+        names file.
+        """
         with self._lock:
             self.incarnations[camera] = incarnation
             self._write_names()
 
     def close(self, *, clean: bool = False) -> None:
-        """Closes the files. Open entries stay for the next run; if *clean* says that there are
-        none, the files are removed. Idempotent."""
+        """Closes the files. Open entries remain for the next run. Idempotent.
+
+        Pass *clean* if there are no open entries, to remove the files.
+        """
         if self._fd >= 0:
             if clean:
                 self._slots_path.unlink(missing_ok=True)
@@ -368,7 +379,7 @@ class Written:
 
 
 def read_tail(paths: Iterable[str]) -> Written:
-    """Reads the records in the last 16 MB of each file; skips lines that are no records."""
+    """Reads the records in the last 16 MB of each file; skips lines that are not records."""
     written = Written()
     for path in paths:
         for line in _tail(path):
@@ -390,7 +401,7 @@ def read_tail(paths: Iterable[str]) -> Written:
 
 
 def key_of(record: ResultRecord) -> tuple[str, str, int, int, int]:
-    """Returns the key by which one record is told from all others."""
+    """Returns the unique key of a record."""
     captured = record.captured.utc_ns
     return record.app, record.camera, record.incarnation, record.sequence, captured
 

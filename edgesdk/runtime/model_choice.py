@@ -1,4 +1,4 @@
-"""Compiles a node's applications with the models that their requirements have chosen."""
+"""Compiles a node's applications with the models chosen for their requirements."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def compile_with_choices(
             if chosen:
                 _unless_hung(partial(_update_copy, history, chosen))
         except ModelError as error:
-            log.warning("the history has no copy of the model choices: %s", error)
+            log.warning("the model choices could not be copied to the history: %s", error)
     return plan
 
 

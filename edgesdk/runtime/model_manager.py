@@ -1,4 +1,4 @@
-"""Loads and unloads a node's models: those of its applications and, in a cluster, of others."""
+"""Loads and unloads a node's models, for its applications and for its peers."""
 
 from __future__ import annotations
 
@@ -237,8 +237,8 @@ class ModelManager:
             held = len(self.models.keys() | self._loading.keys())
             if self._limit is not None and held >= self._limit:
                 raise UsageError(
-                    f"model {card.name!r}: this node holds {held} models, all that it may; "
-                    "unload one first"
+                    f"model {card.name!r}: this node has reached its limit of {held} loaded "
+                    "models; unload one first"
                 )
             ready = time.monotonic_ns() + self.expected_ns(card)
             self._loading[card.digest] = card.name, ready
@@ -305,13 +305,13 @@ class ModelManager:
                     try:
                         more = self._sessions.spread(model, model.batches)
                     except EdgeError as error:
-                        log.debug("no more devices for %s: %s", model.name, error)
+                        log.debug("no additional devices for %s: %s", model.name, error)
                         continue
                 if self._stop.is_set():
                     model.unload()  # the node's own unloading may have come before it
                 elif more:
                     names = ", ".join(one.runs_on for one in model.instances)
-                    log.warning("model %s runs on %s from now on", model.name, names)
+                    log.warning("model %s now runs on %s", model.name, names)
                     self._executor_pool.executor.spread(model)
 
     def unload(self, digest: str, *, timeout: float = 2.0, force: bool = False) -> bool:
@@ -362,7 +362,7 @@ class ModelManager:
             try:
                 self.load_soon(model.card)
             except EdgeError as error:
-                log.info("a model is left to other nodes: %s", error)
+                log.info("a model will run on peers only: %s", error)
         return gone
 
     def interrupt(self) -> None:

@@ -1,4 +1,4 @@
-"""Loads a model: the fastest backend for its card, with its session and what it costs."""
+"""Loads a model on the fastest backend for its card, and measures its cost."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ _MAX_BYTES = 4 << 20
 log = logging.getLogger(__name__)
 
 LoadProgress = Callable[[float, str], None]
-# A larger batch is used where it makes an item at least this much cheaper than the next smaller.
+# A larger batch is used only if its cost per item is below this fraction of the next smaller one's.
 _WORTH = 0.95
 _ROUNDS = 10
 _Refusals = list[tuple[str, EdgeError | None]]
-"""Why ways to run a card were not taken, for people; and as what was raised."""
+"""The rejected ways to run a card: a message for the user, and the exception if there was one."""
 BATCHES = (1, 2, 4, 8)
 
 
 class BenchmarkCache:
-    """Keeps measured nanoseconds of one inference, by key, in a file. A file that cannot be used
-    costs time only.
+    """Caches measured inference times in a file, as nanoseconds by key.
 
-    Not thread-safe; several processes may use one file, the last one to write wins.
+    An unusable file only causes a new measurement. Not thread-safe. Several processes may share the
+    file; the last writer wins.
     """
 
     def __init__(self, path: Path) -> None:
@@ -69,7 +69,7 @@ class BenchmarkCache:
         self.get = self._known.get
 
     def put(self, key: str, nanoseconds: int) -> None:
-        """Keeps *nanoseconds* for *key*; of too many keys the oldest go."""
+        """Stores *nanoseconds* for *key*, evicting the oldest keys beyond the limit."""
         self._known.pop(key, None)
         self._known[key] = nanoseconds
         while len(self._known) > _KEPT:
@@ -81,8 +81,9 @@ class BenchmarkCache:
 
 @dataclass(frozen=True, eq=False)
 class KnownModel:
-    """Describes one variant of a card, with what encodes pictures for it; its session may be on
-    another node. Thread-safe."""
+    """Describes one variant of a card with its codec. Its session may be on another node.
+    Thread-safe.
+    """
 
     card: ModelCard
     variant: Variant
@@ -99,17 +100,17 @@ class KnownModel:
 
     @property
     def travels(self) -> bool:
-        return self.codec.features is None  # a backbone's outputs are larger than the picture
+        return self.codec.features is None  # a backbone's outputs are larger than the image
 
     def shrink(self, pictures: Sequence[ImageRegion | ResizedImage]) -> Sequence[ResizedImage]:
         return self.codec.shrink(pictures)
 
     @classmethod
     def of(cls, card: ModelCard) -> KnownModel:
-        """Returns *card* without a session, by the first of its variants whose file is here, or the
-        first.
+        """Describes *card* without loading it, using the first variant whose file is present, or
+        else its first variant.
 
-        Raises CardError where the card lacks what only the file says.
+        Raises CardError if the card omits information that only the model file has.
         """
         present = (variant for variant in card.variants if card.is_present(variant))
         variant = next(present, card.variants[0])
@@ -121,9 +122,9 @@ class KnownModel:
 class LoadedModel(KnownModel):
     """Runs one variant of a card in a session. Thread-safe.
 
-    *equal_batches*: those of *batches* whose rows are, bit by bit, what each picture gives alone.
-    *parallel*: how many inferences run at once. *runs_on* names the physical device; *others* are
-    the same model on the node's other ones.
+    *equal_batches* lists those *batches* whose rows are bit-identical to single inferences.
+    *parallel* is the number of concurrent inferences. *runs_on* names the physical device, and
+    *others* holds the same model on the node's other devices.
     """
 
     session: Session
@@ -135,7 +136,7 @@ class LoadedModel(KnownModel):
     parallel: int = 1
     runs_on: str = PROCESSOR
     others: list[LoadedModel] = field(default_factory=list)
-    settled = True  # it was warmed
+    settled = True  # it is warmed up during loading
 
     @property
     def instances(self) -> Sequence[LoadedModel]:
@@ -148,7 +149,7 @@ class LoadedModel(KnownModel):
 
     @property
     def pace_ns(self) -> int:
-        """Returns the time from one result to the next while as many inferences run as may."""
+        """Returns the interval between results at full concurrency."""
         return self.costs_ns[0] // self.parallel
 
     @cached_property
@@ -182,10 +183,10 @@ class LoadedModel(KnownModel):
     def encode(
         self, pictures: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
     ) -> tuple[Any, Sequence[Any]]:
-        """Returns the inputs of the smallest batch that holds all pictures, and their geometries.
+        """Returns the inputs of the smallest batch that holds all images, and their geometries.
 
-        exact: whatever is beside a picture in the batch, its values are the same bytes; so they may
-        have to run in several batches.
+        With *exact*, an image's values must not depend on the rest of the batch, so the images may
+        be split into several batches.
         """
         sizes = self.equal_batches if exact else self.batches
         most, count = sizes[-1], len(pictures)
@@ -196,12 +197,13 @@ class LoadedModel(KnownModel):
             )
             return SerialBatch(inputs), geometries
         size = next(size for size in sizes if size >= count)
-        # A file that was exported for so many pictures at once takes no fewer.
+        # A file exported with a fixed batch size needs exactly that many images.
         return self.codec.encode(pictures, size * self.codec.batch)
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
-        """Runs one batch. *ready_ns*: since when it could have run, which emulated accelerators
-        ask."""
+        """Runs one batch. Emulated accelerators use *ready_ns*, the time at which it became
+        runnable.
+        """
         if isinstance(inputs, SerialBatch):
             return SerialBatch([self.infer(each) for each in inputs.each])
         return self.session.infer(inputs)
@@ -209,7 +211,7 @@ class LoadedModel(KnownModel):
     def decode(
         self, outputs: Any, geometries: Sequence[Any], options: tuple[tuple[str, Any], ...]
     ) -> Sequence[Any]:
-        """Returns one value for each picture."""
+        """Returns one value per image."""
         if isinstance(outputs, SerialBatch):
             parts = zip(outputs.each, geometries, strict=True)
             return [value for part, placed in parts for value in self.decode(part, placed, options)]
@@ -217,7 +219,7 @@ class LoadedModel(KnownModel):
 
 
 class _Wanted(NamedTuple):
-    """Says how a model is to be loaded, and who is told of it."""
+    """Holds the batch sizes, progress callback and cancellation event of a load."""
 
     batches: Sequence[int]
     progress: LoadProgress | None = None
@@ -237,9 +239,9 @@ class _Way(NamedTuple):
 
 
 class ModelLoader:
-    """Loads models, one session for each card and device. Not thread-safe.
+    """Loads models, with one session per card and device. Not thread-safe.
 
-    *speeds* is the file of what was measured. *threads* and *parallel*: see
+    *speeds* is the benchmark cache file. For *threads* and *parallel*, see
     :class:`~edgesdk.inference.LoadOptions`.
     """
 
@@ -255,8 +257,9 @@ class ModelLoader:
         self._threads = threads or len(os.sched_getaffinity(0))
         self._parallel = parallel
         self.serial_ns = 0
-        """How long a SerialBatch of the models that are loaded from now on may take, where
-        inferences run in parallel."""
+        """The maximum duration of a SerialBatch for models loaded from now on, if inferences run in
+        parallel.
+        """
         self._preferred = tuple(backends)
         self._store = store
         self._speeds = BenchmarkCache(speeds or Path(os.devnull))
@@ -270,12 +273,12 @@ class ModelLoader:
         progress: LoadProgress | None = None,
         cancel: threading.Event | None = None,
     ) -> LoadedModel:
-        """Returns the session of *card*; the second call for one card returns the first one's.
+        """Loads *card*, or returns the model that is already loaded for it.
 
-        It is loaded on each device that can run it, the fastest first, the rest as its *others*.
-        With several ways to run it on one device (variants, backends) each is loaded and timed, and
-        the fastest is kept; what was timed before is not timed again. Raises ModelError or
-        BackendError that says what was tried and why it failed.
+        The model is loaded on every device that can run it. The fastest instance is returned, with
+        the rest as its *others*. If a device has several variants or backends, each is timed and
+        the fastest is kept; cached timings are reused. Raises ModelError or BackendError, listing
+        each attempt and why it failed.
         """
         if card.digest in self._loaded:
             return self._loaded[card.digest]
@@ -300,8 +303,9 @@ class ModelLoader:
         return loaded
 
     def spread(self, model: LoadedModel, batches: Sequence[int]) -> bool:
-        """Loads *model* on devices that have come since it was loaded; returns whether there are
-        any."""
+        """Loads *model* on devices that appeared after it was loaded. Returns whether there were
+        any.
+        """
         here = {one.runs_on for one in model.instances}
         late = self._ways(model.card, [], late=True)
         new = [ways for name, ways in late.items() if name not in here]
@@ -310,7 +314,7 @@ class ModelLoader:
         return len(model.instances) > len(here)
 
     def work_ns(self, model: LoadedModel) -> int:
-        """Times an inference of *model*; on the processor without what others take of it."""
+        """Times one inference of *model*. On a CPU it uses process time, to exclude other load."""
         if model.runs_on != PROCESSOR:
             return model.costs_ns[0]
         began_ns = time.process_time_ns()
@@ -318,7 +322,9 @@ class ModelLoader:
         return (time.process_time_ns() - began_ns) // (_ROUNDS * self._threads)
 
     def unload(self, digest: str) -> None:
-        """Unloads the model of the card *digest*, if it is here, after the inferences in flight."""
+        """Unloads the model of the card *digest*, if it is loaded, after the inferences
+        in flight.
+        """
         if digest in self._loaded:
             self._loaded.pop(digest).unload()
 
@@ -330,7 +336,7 @@ class ModelLoader:
     def _fastest(
         self, card: ModelCard, ways: list[_Way], wanted: _Wanted, refusals: _Refusals
     ) -> LoadedModel | None:
-        """Returns the fastest of the *ways* for one device; None where none works."""
+        """Loads the fastest of the *ways* for one device. Returns None if none works."""
         keys = {way: self._speed_key(card, way) for way in ways}
         known = {way: self._speeds.get(key) or 0 for way, key in keys.items()}
         alone = bool(self._preferred) or all(known.values())
@@ -341,7 +347,8 @@ class ModelLoader:
             except (ModelError, BackendError) as error:
                 refusals.append((f"{way.backend.name}: {error}", error))
                 continue
-            # A busy moment must not hand the next run to another runtime, with other results.
+            # Keep the best time, so that a load spike cannot switch the next run to a runtime with
+            # different results.
             self._speeds.put(keys[way], min(found.pace_ns, known[way] or found.pace_ns))
             if best is not None:
                 slower, found = sorted((best, found), key=lambda model: -model.pace_ns)
@@ -354,7 +361,7 @@ class ModelLoader:
     def _speed_key(self, card: ModelCard, way: _Way) -> str:
         backend, device = way.backend, way.device
         where = "" if device.name == PROCESSOR else f" {device.name}"
-        # Of one file with inputs of several sizes each has a time of its own.
+        # One file can have several input sizes, each with its own timing.
         _, at, size = card.name.partition("@")
         return (
             f"{card.sha256_of(way.variant)}{at}{size} {backend.name} {backend.probe().version} "
@@ -364,9 +371,10 @@ class ModelLoader:
     def _ways(
         self, card: ModelCard, refusals: _Refusals, *, late: bool = False
     ) -> dict[str, list[_Way]]:
-        """Returns the ways to run *card* by device, which several backends may offer.
+        """Returns the ways to run *card*, by physical device; several backends may offer one
+        device.
 
-        late: only of backends whose devices may come while the node runs.
+        With *late*, only backends whose devices can appear at run time are considered.
         """
         entries = discover()
         if late:
@@ -385,7 +393,7 @@ class ModelLoader:
                     continue
                 devices, why_not = _usable(entry)
                 if devices and not card.is_present(variant):
-                    devices, why_not = [], f"{card.file_of(variant)} is not there"
+                    devices, why_not = [], f"{card.file_of(variant)} is missing"
                 if why_not:
                     refusals.append((f"{entry.name}: {why_not}", None))
                 for device in devices:
@@ -405,8 +413,8 @@ class ModelLoader:
             raise BackendError(support.reason, backend=backend.name, device=device.name)
         on_cpu = device.kind == "cpu"
         parallel = self._parallel if backend.caps.concurrent and on_cpu else 1
-        # As the runtime itself would run it: on CPUs with bfloat16 OpenVINO's default is half again
-        # as fast as float32, and provenance tells which it was.
+        # Use the runtime's default precision: on CPUs with bfloat16, OpenVINO's is 1.5 times as
+        # fast as float32. Provenance records the precision.
         options = LoadOptions(
             threads=self._threads,
             batches=tuple(wanted.batches),
@@ -414,8 +422,8 @@ class ModelLoader:
             store=self._store,
             parallel=parallel,
         )
-        # Few models gain from batches on a CPU, and each size is compiled by itself: where two
-        # pictures together are no cheaper than one by one, no more are tried.
+        # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
+        # sizes are tried only if a batch of two is cheaper per image.
         few = options.batches[:2] if on_cpu else options.batches
         session, costs = _warmed(way, file, replace(options, batches=few), wanted)
         if few != options.batches and _worthwhile(costs) != (1,):
@@ -423,7 +431,7 @@ class ModelLoader:
             session, costs = _warmed(way, file, options, wanted)
         try:
             spec = session.describe()
-            # A card that does not fit its model is reported now, and not at each frame.
+            # Report a card that does not match its model now, rather than on every frame.
             codec = Codec(card, variant, spec)
             valid = validate_batches(codec, session.infer, _worthwhile(costs))
             sizes = tuple(valid)
@@ -456,15 +464,15 @@ def _usable(entry: BackendEntry) -> tuple[list[Device], str]:
         devices = entry.backend.devices()
     except BackendError as error:
         return [], str(error)
-    return devices, "" if devices else probe.detail or "no device of it is here"
+    return devices, "" if devices else probe.detail or "none of its devices is available"
 
 
 def _alike(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedModel]:
-    """Returns those of *others* that take the pictures of *first*; unloads the rest."""
+    """Returns those of *others* with the same input format as *first*, and unloads the rest."""
     alike = [one for one in others if one.codec.form == first.codec.form]
     for one in others:
         if one not in alike:
-            words = "%s does not run %s beside %s: its variant takes other pictures"
+            words = "%s cannot run %s together with %s: its variant has a different input format"
             log.warning(words, one.runs_on, one.name, first.runs_on)
             one.unload()
     return alike
@@ -473,7 +481,7 @@ def _alike(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedMode
 def _warmed(
     way: _Way, file: ModelFile, options: LoadOptions, wanted: _Wanted
 ) -> tuple[Session, Mapping[int, int]]:
-    """Returns a session, and what a batch of each size takes."""
+    """Returns a warmed-up session, and the duration of each batch size."""
     backend, device = way.backend, way.device.name
     artifact = backend.prepare(file, device, options, wanted.progress, wanted.cancel)
     session = backend.load(artifact, device, options)
@@ -487,7 +495,7 @@ def _warmed(
 
 
 def _nothing_runs(card: ModelCard, refusals: _Refusals) -> EdgeError:
-    """Makes one error for all ways that failed; a single one keeps its own error."""
+    """Combines the failures of all ways into one error. A single failure is returned unchanged."""
     errors = [error for _, error in refusals if error is not None]
     if len(refusals) == len(errors) == 1:
         return errors[0]
@@ -499,7 +507,7 @@ def _nothing_runs(card: ModelCard, refusals: _Refusals) -> EdgeError:
 
 
 def _worthwhile(costs: Mapping[int, int]) -> tuple[int, ...]:
-    """Returns the batch sizes that make an item cheaper: on a CPU, often none does."""
+    """Returns the batch sizes that lower the cost per item. On a CPU that is often only 1."""
     sizes = [1]
     for size in sorted(costs):
         if size > 1 and costs[size] / size < _WORTH * costs[sizes[-1]] / sizes[-1]:
@@ -521,8 +529,11 @@ def _equal(session: Session, spec: IOSpec, sizes: Sequence[int]) -> tuple[int, .
 def _cost_by_items(
     costs: Mapping[int, int], sizes: Sequence[int], serial_ns: int
 ) -> tuple[int, ...]:
-    """Returns the cost of 1, 2, ... items: that of the smallest batch that holds them, never
-    falling; then that of several batches in a row, while it is within *serial_ns*."""
+    """Returns the non-decreasing costs of 1, 2, ... items.
+
+    Each is the cost of the smallest batch that holds the items. Beyond the largest batch, it is the
+    cost of consecutive batches, up to *serial_ns*.
+    """
     each = [next(size for size in sizes if size >= items) for items in range(1, sizes[-1] + 1)]
     found = list(accumulate((max(1, costs[size]) for size in each), max))
     most, full = len(found), found[-1]

@@ -1,12 +1,12 @@
 """Runs a node in one process: cameras, applications, models and results.
 
-::
+```python
+from edgesdk.runtime import Node
 
-    from edgesdk.runtime import Node
-
-    with Node([people], {"door": "rtsp://host/stream"}, on_result=print) as node:
-        node.wait(60)
-    print(node.summary())
+with Node([people], {"door": "rtsp://host/stream"}, on_result=print) as node:
+    node.wait(60)
+print(node.summary())
+```
 """
 
 from __future__ import annotations
@@ -90,21 +90,28 @@ _SERIAL_HELD_NS = 10_000_000
 
 
 class Node(DeprecatedNodeMembers):
-    """Runs *apps* on *cameras* until they end or :meth:`stop`.
-
-    apps: applications, or their addresses (``"people.py:people"``); each runs on every camera it
-    wants. cameras: URI by name. Both add to what *config* says. out: a file that gets every result
-    as a JSON line; default: ``[results] out``. on_result: called with each result record (a dict),
-    on a thread of its own; results wait for it in a bounded outbox. frames: how many to take of
-    each camera. member: decides where the inferences of live cameras run, instead of this node's
-    executors: a :class:`~edgesdk.runtime.inference_service.ClusterMember`. standing: it may begin
-    with nothing to do, and be given other things to do: see :meth:`apply`. history: what remembers
-    for it, see :mod:`edgesdk.history`; closed with the node. placer, device: deprecated.
+    """Runs applications on cameras until the streams end or :meth:`stop` is called.
 
     Use it as a context manager, or call :meth:`start` and :meth:`stop`. Methods may be called from
-    any thread. The constructor raises UsageError (GraphError, ConfigError); start raises also
-    ModelError, BackendError, SinkError and AdmissionRefused. Once started, nothing that a camera
-    or a model does raises here: it shows in the results and the counts.
+    any thread. The constructor raises UsageError (GraphError, ConfigError). :meth:`start` also
+    raises ModelError, BackendError, SinkError and AdmissionRefused. After the start, camera and
+    model failures raise nothing: they appear in the results and counters.
+
+    Args:
+        apps: Applications or their addresses (``"people.py:people"``), in addition to those in
+            *config*. Each runs on every camera that it selects.
+        cameras: Source URIs by camera name, in addition to those in *config*.
+        out: A file that receives every result as a JSON line. Default: ``[results] out``.
+        on_result: Called with each result record (a dict) on a dedicated thread. Records wait for
+            it in a bounded outbox.
+        frames: The number of frames to read from each camera.
+        member: A :class:`~edgesdk.runtime.inference_service.ClusterMember` that routes the
+            inferences of live cameras, which otherwise run on this node's executors.
+        standing: Allow the node to start without work and to be reconfigured with :meth:`apply`.
+        history: Stores recordings, model outputs and results (see :mod:`edgesdk.history`). It is
+            closed with the node.
+        placer: Deprecated.
+        device: Deprecated.
     """
 
     def __init__(
@@ -141,7 +148,7 @@ class Node(DeprecatedNodeMembers):
         self._reloads = 0
         self.plan: ExecutionPlan | None = None
         self.pool: Callable[[], PoolView | None] | None = None
-        """Set by what detects for other programs beside this node; for :meth:`snapshot`."""
+        """Set by a detector pool that runs beside this node; used by :meth:`snapshot`."""
         self.registry = ModelRegistry(cache_directory(config.node))
         if device is None and config.emulated is not None:
             device = EmulatedDevice(config.emulated)
@@ -181,8 +188,9 @@ class Node(DeprecatedNodeMembers):
         return resolve(config, self._apps, self._uris, out=self._out, standing=self._standing)
 
     def _parallel(self) -> int:
-        """Returns how many inferences should run at once: one, so that each is quick, unless nobody
-        waits for any of them, as where all sources are files at full speed."""
+        """Returns the number of concurrent inferences: one for the lowest latency, unless only
+        throughput matters, as when all sources are files read at full speed.
+        """
         files = self.spec.sources.values()
         if self._standing or not files or not all(source.lossless for source in files):
             return 1
@@ -190,31 +198,34 @@ class Node(DeprecatedNodeMembers):
 
     @property
     def config(self) -> Config:
-        """Returns the configuration in force."""
+        """Returns the current configuration."""
         return self.spec.config
 
     @property
     def feeds(self) -> Mapping[str, CameraFeed]:
-        """Returns the cameras at work, by name."""
+        """Returns the running cameras, by name."""
         return self.pipeline_manager.feeds
 
     @property
     def result_streams(self) -> Mapping[tuple[str, str], ResultStream]:
-        """Returns the results by application and camera; those that were removed too."""
+        """Returns the result streams by application and camera, including removed ones."""
         return self.pipeline_manager.result_streams
 
     @property
     def clocks(self) -> Mapping[tuple[str, str], StageClock]:
-        """Returns how long operators take, by camera and operator id."""
+        """Returns the operators' timers, by camera and operator id."""
         return self.pipeline_manager.clocks
 
     def start(
         self, progress: Progress = no_progress, cancel: threading.Event | None = None
     ) -> None:
-        """Compiles, loads and warms every model, opens the sinks, then starts the cameras.
+        """Compiles the applications, loads and warms up every model, opens the sinks, then starts
+        the cameras.
 
-        progress: told what is going on (see :class:`~edgesdk.runtime.model_manager.Progress`).
-        cancel: set from another thread, it makes start raise Cancelled soon.
+        Args:
+            progress: Receives progress reports (see
+                :class:`~edgesdk.runtime.model_manager.Progress`).
+            cancel: Set it from another thread to make this method raise Cancelled.
         """
         cancel = cancel or threading.Event()
         member, spec = self.inference.member, self.spec
@@ -264,17 +275,22 @@ class Node(DeprecatedNodeMembers):
         states: States | None = None,
         awaiting: Mapping[str, int] | None = None,
     ) -> Changes:
-        """Goes over to *config*, under way; what it does not change does not notice.
+        """Switches a running *standing* node to *config* without disturbing unchanged streams.
 
-        Models are loaded before, while everything goes on. Returns what changed, once what was
-        removed has come to its end: two seconds at most, unless an operator hangs. Of a *standing*
-        node that was started; calls wait for each other. *states* came from another node for
-        operators that begin now; cameras of *awaiting* wait for theirs until the instant that is
-        given there. Whatever it raises (as the constructor and :meth:`start` do; Cancelled if the
-        node was stopped), nothing has changed.
+        Models are loaded first, while the node keeps running. The method returns the changes once
+        removed streams have finished, which takes at most two seconds unless an operator hangs.
+        Concurrent calls are serialised.
+
+        *states* holds operator states from another node for the operators that start now. Cameras
+        in *awaiting* wait for their states until the time given there.
+
+        It raises the same errors as the constructor and :meth:`start`, and Cancelled if the node
+        was stopped. After an error, the node is unchanged.
         """
         if not self._standing:
-            raise UsageError("this node was not made to be reconfigured: Node(..., standing=True)")
+            raise UsageError(
+                "this node cannot be reconfigured; create it with Node(..., standing=True)"
+            )
         with self._applying:
             if not self.ready:
                 raise UsageError("start the node before reconfiguring it")
@@ -284,22 +300,23 @@ class Node(DeprecatedNodeMembers):
             )
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Waits until every camera has ended (or given its *frames*) and all results are out.
+        """Waits until every camera has ended (or reached *frames*) and all results are emitted.
 
-        False if *timeout* seconds passed first. Raises EdgeError if the node itself broke.
+        Returns False if *timeout* seconds pass first. Raises EdgeError if the node itself has
+        failed.
         """
         ended = self._finished.wait(timeout)
         self.check()
         return ended
 
     def check(self) -> None:
-        """Raises EdgeError if the node itself broke."""
+        """Raises EdgeError if the node itself has failed."""
         failure = self.dispatcher.failure
         if failure is not None:
-            raise EdgeError(f"the dispatcher's thread failed: {failure!r}") from failure
+            raise EdgeError(f"the dispatcher thread failed: {failure!r}") from failure
 
     def stop(self) -> None:
-        """Finishes what is in flight, flushes the sinks, and ends; within 2 s. Idempotent."""
+        """Finishes in-flight frames, flushes the sinks and stops, within 2 s. Idempotent."""
         with self._lock:
             if self._stopped_ns:
                 return
@@ -351,58 +368,60 @@ class Node(DeprecatedNodeMembers):
         self.stop()
 
     def snapshot(self) -> NodeSnapshot:
-        """Returns what the node shows of itself now; cheap enough for twice a second."""
+        """Returns the node's current status. It is cheap enough to call twice per second."""
         return take_snapshot(self)
 
     def summary(self) -> RunSummary:
-        """Returns the counts so far; after :meth:`stop`, the final ones."""
+        """Returns the counters so far, or the final ones after :meth:`stop`."""
         return summarise(self)
 
     def preview(self, camera: str) -> Preview:
-        """Starts to look at *camera*; KeyError if there is none. Close it when done."""
+        """Opens a live preview of *camera*; close it when done. Raises KeyError for an unknown
+        camera.
+        """
         if camera not in self.spec.cameras:
             raise KeyError(camera)
         return self.previews.open(camera)
 
     def observe(self, observer: Observer) -> None:
-        """Calls *observer* with each frame that passed and its results, pixels included.
+        """Calls *observer* with each passed frame, its pixels and its results.
 
-        On the node's own thread: it must be quick, and copy what it keeps. Before :meth:`start`.
+        Register it before :meth:`start`. It runs on the dispatcher thread, so it must return
+        quickly and copy any data that it keeps.
         """
         self.inference.observers.append(observer)
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
-        """Takes the *outcomes* of requests that the node's member has placed."""
+        """Accepts the *outcomes* of requests that the cluster member routed."""
         self.inference.report(outcomes)
 
     @property
     def sinks(self) -> dict[str, SinkStats]:
-        """Returns where each sink stands, by name."""
+        """Returns each sink's delivery counters, by name."""
         return self.result_store.stats()
 
     @property
     def seconds(self) -> float:
-        """Returns how long it has run."""
+        """Returns the node's run time in seconds."""
         if not self._started_ns:
             return 0.0
         return ((self._stopped_ns or time.monotonic_ns()) - self._started_ns) / 1e9
 
     @property
     def seconds_silent(self) -> float:
-        """Returns the seconds since the dispatcher showed that it lives, which it does fifty times
-        a second."""
+        """Returns the seconds since the dispatcher's last heartbeat, normally fifty per second."""
         if not self._started_ns:
             return 0.0
         return (time.monotonic_ns() - max(self.dispatcher.swept_ns, self._started_ns)) / 1e9
 
     @property
     def placed(self) -> bool:
-        """Returns whether a member decides where inferences of live cameras run."""
+        """Returns whether a cluster member routes the inferences of live cameras."""
         return self.inference.member is not None
 
     @property
     def ready(self) -> bool:
-        """Returns whether it has started."""
+        """Returns whether the node has started."""
         return self._started_ns > 0
 
     def _compile(
@@ -432,8 +451,9 @@ class Node(DeprecatedNodeMembers):
         states: States,
         awaiting: Mapping[str, int],
     ) -> Changes:
-        """Does all that can fail first, beside what runs; then the dispatcher goes over between two
-        frames; then what nobody needs any more is put away."""
+        """Reconfigures in three steps: does everything that can fail while the node keeps running,
+        switches on the dispatcher between two frames, then releases unused resources.
+        """
         manager, store, dispatcher = self.pipeline_manager, self.result_store, self.dispatcher
         before, was = self.spec, self.plan
         assert was is not None
@@ -466,7 +486,7 @@ class Node(DeprecatedNodeMembers):
             if not switched.is_set():
                 if self._stopping.is_set():
                     raise Cancelled("the node was stopped")
-                raise EdgeError("the node's dispatcher does not answer")
+                raise EdgeError("the node's dispatcher does not respond")
         except BaseException:
             if diff is not None:
                 manager.disconnect(diff.pipelines.values())
@@ -496,13 +516,13 @@ class Node(DeprecatedNodeMembers):
         )
 
     def _switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:
-        """Goes over to what *diff* wants. On the dispatcher."""
+        """Applies *diff*. Runs on the dispatcher."""
         self.inference.note_sources(diff.spec.sources, diff.begin)
         self.pipeline_manager.switch(diff, awaiting)
         self.spec, self.plan = diff.spec, diff.plan
 
     def _sweep(self, now_ns: int) -> None:
-        """Acknowledges records that have arrived, and looks whether all is done."""
+        """Acknowledges delivered records and checks whether the run is complete."""
         self.result_store.acknowledge()
         if self.pipeline_manager.ended:
             self._finished.set()
@@ -510,14 +530,15 @@ class Node(DeprecatedNodeMembers):
         self.pipeline_manager.identities.poll(now_ns)
 
     def _install(self, spec: NodeSpec, plan: ExecutionPlan) -> frozenset[str]:
-        """Makes the users' operators of *spec*, whose plan is *plan*, able to run for any camera of
-        a cluster; returns their ids."""
+        """Registers the custom operators of *spec*, compiled as *plan*, so that they can run for
+        any camera in the cluster. Returns their ids.
+        """
         if not self.placed:
             return frozenset()
         return self.inference.operator_registry.add([plan, spec.idle(self.registry.resolve)])
 
     def _everything(self, before: NodeSpec, after: NodeSpec) -> list[Sink]:
-        """Returns the sinks that get the records of all applications from now on."""
+        """Returns the sinks that receive the records of all applications from now on."""
         store = self.result_store
         if after.out == before.out:
             return store.everything

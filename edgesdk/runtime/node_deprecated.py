@@ -37,7 +37,9 @@ class DeprecatedNodeMembers:
         if placer is None:
             return member
         if member is not None:
-            raise UsageError("Node was given both member and its former name placer: give member")
+            raise UsageError(
+                "Node was given both member and its former name placer: pass only member"
+            )
         deprecated.warn("Node(placer=)")
         return placer
 

@@ -98,7 +98,7 @@ def _applications(
     """Returns the cameras that each of *apps*, and of *config*'s applications, runs on."""
     here = ", ".join(cameras)
     if not here and not standing:
-        raise UsageError("no camera: give one with --camera NAME=URI, or [cameras.NAME] in a file")
+        raise UsageError("no camera: add one with --camera NAME=URI, or [cameras.NAME] in a file")
     wanted: list[tuple[Application[Any], Sequence[str] | None]] = [
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
@@ -111,7 +111,9 @@ def _applications(
         its = tuple(camera for camera in cameras if app.wants(camera)) if named is None else named
         if named is None and not its and not standing:
             wants = ", ".join(app.cameras or ())
-            raise UsageError(f"application {app.name!r} wants cameras {wants}; there are {here}")
+            raise UsageError(
+                f"application {app.name!r} requires cameras {wants}; configured cameras: {here}"
+            )
         found.append(ApplicationCameras(app, tuple(its)))
     if not may_idle and not any(one.cameras for one in found):
         raise UsageError("no application has a camera: see cameras and where under [apps.NAME]")

@@ -1,4 +1,4 @@
-"""Describes a node: what it shows of itself now, and the summary of its run."""
+"""Builds a node's status snapshot and its run summary."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def take_snapshot(node: Node) -> NodeSnapshot:
-    """Returns what the node shows of itself now; cheap enough for twice a second."""
+    """Returns the node's current status. It is cheap enough to call twice per second."""
     queues = {
         f"infer/{device}": executor.waiting()
         for device, executor in node.executor_pool.executors.items()
@@ -70,7 +70,7 @@ def take_snapshot(node: Node) -> NodeSnapshot:
 
 
 def summarise(node: Node) -> RunSummary:
-    """Returns the counts so far; after :meth:`stop`, the final ones."""
+    """Returns the counters so far, or the final ones after :meth:`stop`."""
     return RunSummary(
         seconds=round(node.seconds, 3),
         applications=_applications(node),
@@ -122,7 +122,7 @@ def _operators(node: Node) -> dict[str, OperatorTiming]:
 
 
 def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, dict[str, Any]]:
-    """Returns what *camera* does, with what both views of it tell."""
+    """Returns the fields of *camera* that the snapshot and the summary share."""
     feed, status = node.feeds.get(camera), node.pipeline_manager.status(camera)
     error = feed.error if feed else ""
     return (

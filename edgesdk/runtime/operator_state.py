@@ -1,11 +1,11 @@
-"""Moves the state of stateful operators from one node to another, together with their stream.
+"""Migrates the state of stateful operators between nodes, together with their stream.
 
-State is data: what JSON has, and bytes. An operator of the user's own can hand its state over if it
-is a dict of that, or if its class has ``export_state()`` and ``import_state(state)``; the built-in
-ones have them. What cannot be handed over starts anew, and whoever asked is told.
+State is JSON-compatible data or bytes. A custom operator can migrate if its state is a dict of such
+data, or if its class has ``export_state()`` and ``import_state(state)``, as the built-in operators
+do. Other operators start afresh, which is reported to the caller.
 
-Nothing is missed or told twice if the new node opens the camera first and lets its frames pass
-unseen, waiting for what the old one knows up to this moment: see ``Assignments.awaits``.
+To avoid missed or duplicate events, the new node opens the camera first and skips its frames until
+the old node's state arrives: see ``Assignments.awaits``.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def export_states(
         if outcome is None or outcome.values is None:
             error = None if outcome is None else outcome.error
             why = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
-            why = f"no state came within {wait_s:g} s" if error is None else why
+            why = f"no state arrived within {wait_s:g} s" if error is None else why
             anew.append(NotMoved(**which, why=why[:200]))
             continue
         (data,) = outcome.values
@@ -172,7 +172,9 @@ def import_states(
     dispatcher.call(lambda: claimed.extend(c for c, f in here.items() if f.claim(until)), _WAIT_S)
     for camera in here.keys() - claimed:
         log.warning(
-            "camera %s starts without its earlier state: another node sent that too late", camera
+            "camera %s starts without its earlier state: it arrived too late from the previous "
+            "node",
+            camera,
         )
     for camera in claimed:
         restore(here[camera].pipeline.graph, states)
@@ -208,7 +210,7 @@ def _restore_one(stage: Stage, camera: str, state: Any, ahead_ns: int) -> bool:
     take_over: Callable[[Any, int], None] | None = getattr(stage.step, "import_state", None)
     try:
         if take_over is None:
-            raise TypeError("the operator accepts no state")
+            raise TypeError("the operator cannot import state")
         take_over(state, ahead_ns)
     except Exception as error:  # the user's own code, and a state from elsewhere
         log.warning("%s on %s starts without its earlier state: %s", stage.where, camera, error)

@@ -1,8 +1,7 @@
-"""Runs one camera's pipeline: from a frame in the ring to the results of every application.
+"""Runs one camera's pipeline, from a frame in the ring to the results of every application.
 
-A :class:`CameraPipeline` belongs to the dispatcher: all its methods run on that thread, and nothing
-in it blocks. What takes time (inference, users' operators) is handed to other threads and comes
-back as a call on the dispatcher.
+All methods of a :class:`CameraPipeline` run on the dispatcher thread and must not block. Slow work
+(inference, custom operators) runs on other threads and completes with a call on the dispatcher.
 """
 
 from __future__ import annotations
@@ -44,25 +43,26 @@ from edgesdk.runtime.stored_values import StoredValues
 
 _seldom = ThrottledLogger(logging.getLogger(__name__))
 
-# Where all sources wait for us, at most so many inferences run at once; more would gain little, as
-# each has several threads then.
+# The limit on concurrent inferences when all sources are lossless (pace=fast). More would gain
+# little, because each inference uses several threads.
 MAX_PARALLEL = 4
-# Of a source that waits for us so many frames may be held in its ring: those, one that is next, one
-# that is being prepared, and one that waits.
+# The ring slots that a lossless source may hold: one per running inference, plus the next frame,
+# one being prepared and one waiting.
 LOSSLESS_HELD = MAX_PARALLEL + 3
-# So many are on their way together, most of them resized already: a full batch for each lane.
+# The frames in flight per lossless source: a full batch per lane. Most are already resized and hold
+# no slot.
 LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
-# A source that waits for us (pace=fast) has no clock that its frames could be late by.
+# A lossless source waits for the pipeline, so its frames cannot be late.
 NO_DEADLINE_NS = 3600 * 1_000_000_000
-# Rise from frame to frame, also where another pipeline takes over the results of one before.
+# Global, so that keys keep increasing when a new pipeline takes over a result stream.
 _keys = itertools.count()
 
 
 class CameraPipeline:
     """Runs the stages of one camera's frames.
 
-    *ports* has an entry for each stage that an executor runs: each inference and, where other nodes
-    may do it, each user's operator without state. *result_streams* are by application.
+    *ports* has an entry for each stage that an executor runs: every inference and, in a cluster,
+    every stateless custom operator. *result_streams* is keyed by application.
     """
 
     def __init__(
@@ -91,10 +91,10 @@ class CameraPipeline:
         }
         self._tasks: dict[int, FrameTask] = {}
         self._stored = StoredValues(graph, services)
-        self._warned = False  # that frames are scaled down too far
+        self._warned = False  # about excessive downscaling
 
     def take_over(self, before: CameraPipeline) -> None:
-        """Goes on with the state of each operator that *before* has too."""
+        """Inherits the state of each operator that *before* also has."""
         for mine, theirs in self.graph.shared(before.graph):
             mine.step = theirs.step
             if mine.regions is not None and theirs.regions is not None:
@@ -102,10 +102,11 @@ class CameraPipeline:
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
     def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
-        """Takes a frame from the ring."""
+        """Runs the selectors on a frame from the ring, and starts the stages that it needs."""
         choice, values = self.graph.look(info, view, self._services.history)
         choice = self.ladders.thinned(choice, info.capture_mono_ns)
-        # A firmware that leaves the time out, or another clock: its frames are taken as new.
+        # Firmware may omit the capture time or use another clock; the deadline then counts from
+        # now.
         known = not self.lossless and 0 < info.capture_mono_ns <= now_ns
         base = info.capture_mono_ns if known else now_ns
         wanted: list[PendingResult] = []
@@ -125,7 +126,7 @@ class CameraPipeline:
             self._services.observed(self.graph.camera, info, view, ())
 
     def abandon(self) -> None:
-        """Ends what is still open as dropped (``shutdown``)."""
+        """Drops all frames in flight (``shutdown``)."""
         missing = Missing(End("dropped", "shutdown"))
         for task in list(self._tasks.values()):
             for stage in task.stages:
@@ -139,17 +140,17 @@ class CameraPipeline:
 
     @property
     def oldest(self) -> FrameInfo | None:
-        """Returns the first frame that is still on its way; None if there is none."""
+        """Returns the oldest frame in flight, or None."""
         task = next(iter(self._tasks.values()), None)
         return None if task is None else task.info
 
     def lost(self, frames: int) -> None:
-        """Counts *frames* that were overwritten in the ring before this node saw them."""
+        """Counts *frames* that were overwritten in the ring before this node read them."""
         for stream in self.result_streams.values():
             stream.channel.lose(frames, "overrun")
 
     def reject(self, info: FrameInfo, reason: str) -> None:
-        """Ends a frame whose pixels cannot be read as failed, for every application."""
+        """Fails a frame whose pixels cannot be read, for every application."""
         now = time.monotonic_ns()
         missing = Missing(End("failed", f"{self._services.name}: {reason}"[:500]))
         wanted = []
@@ -160,7 +161,7 @@ class CameraPipeline:
         self._start(info, None, now, wanted, (), {-1: missing})
 
     def tick(self, now_ns: int) -> None:
-        """Gives up waiting for results whose deadline has passed and that block newer ones."""
+        """Stops waiting for results that have missed their deadline and block newer ones."""
         self._latencies.look(self.graph, self._clocks, now_ns)
         for index in self._order:
             self._run_in_order(self.graph.stages[index], now_ns)
@@ -188,7 +189,7 @@ class CameraPipeline:
         self._advance(task)
 
     def _advance(self, task: FrameTask) -> None:
-        """Starts every stage whose inputs are there, and ends what can end."""
+        """Starts every stage whose inputs are ready, and closes the results that are complete."""
         for stage in task.stages:
             if stage.index not in task.values and all(map(task.settled, stage.inputs)):
                 self._begin(task, stage, [task.values[i] for i in stage.inputs])
@@ -218,7 +219,7 @@ class CameraPipeline:
             task.values[stage.index] = self._run(task, stage, inputs)
 
     def _run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
-        """Returns the value of an operator that is quick, or what is Missing instead."""
+        """Runs a built-in operator on the dispatcher. Returns its value, or Missing if it fails."""
         started = time.monotonic_ns()
         try:
             return stage.run(inputs, task.info)
@@ -249,8 +250,9 @@ class CameraPipeline:
             self._settle(task, stage, self._submit(task, stage, inputs))
 
     def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
-        """Submits the groups of an inference. Returns its value if that is known at once, else
-        ``Mark.RUNNING``."""
+        """Submits the groups of an inference. Returns its value if it is available immediately,
+        otherwise ``Mark.RUNNING``.
+        """
         runs = self.ladders.runs(task, stage)
         port, control = self.ports[runs.index], stage.regions
         images = stage.asks(inputs, task.info)
@@ -311,8 +313,9 @@ class CameraPipeline:
         self._services.infer(port, pictures, deadline_ns, done, task.started_ns)
 
     def _job_deadline(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
-        """Returns the earliest deadline after *after_ns* of the applications that want this stage,
-        else the last."""
+        """Returns the earliest deadline after *after_ns* among the applications that need this
+        stage, or the frame's last deadline if there is none.
+        """
         apps = stage.planned.applications
         if stage.twin is not None and stage.planned.exact:
             apps |= stage.twin.planned.applications
@@ -321,7 +324,7 @@ class CameraPipeline:
 
     def _inferred(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> None:
         if task.key not in self._tasks:
-            return  # given up
+            return  # the frame was abandoned
         if outcome.dropped == "deadline" and self._try_later(task, stage, first, outcome):
             return
         gathered = task.crops[stage.index]
@@ -344,7 +347,7 @@ class CameraPipeline:
             self._settle(task, stage, self._complete(task, stage))
 
     def _complete(self, task: FrameTask, stage: Stage) -> Any:
-        """Returns the value of an inference whose groups have all ended, and stores it."""
+        """Returns the value of an inference whose groups have all completed, and stores it."""
         gathered = task.crops[stage.index]
         values = gathered.values
         if stage.regions is not None and gathered.frame is not None:
@@ -357,7 +360,7 @@ class CameraPipeline:
         return self._value(task, stage, values)
 
     def _value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
-        """Returns the value of an inference from its *values* as they are stored."""
+        """Converts an inference's *values* from their stored form to the stage's value."""
         model = stage.planned.model
         if model is not None and self.ladders.runs(task, stage) is not stage:
             values = [in_classes_of(values[0], model.labels), *values[1:]]
@@ -366,7 +369,7 @@ class CameraPipeline:
         return stage.gathered(values)
 
     def _try_later(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> bool:
-        """Asks again where another application has a later deadline than the one given up."""
+        """Resubmits a dropped request if another application has a later deadline."""
         request = outcome.request
         assert request is not None
         placed = request.terms is not None
@@ -385,14 +388,14 @@ class CameraPipeline:
 
     def _called(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
         if task.key not in self._tasks:
-            return  # given up
+            return  # the frame was abandoned
         self._clocks[stage.index].latency.add(outcome.times.infer)
         value = outcome.values[0] if outcome.values else self._missing(stage, outcome)
         self._settle(task, stage, value)
 
     def _settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
         if task.key not in self._tasks:
-            return  # given up
+            return  # the frame was abandoned
         task.values[stage.index] = value
         self.touched = True
         self._advance(task)
@@ -401,7 +404,7 @@ class CameraPipeline:
         for key, found in self._order[stage.index].ready(now_ns):
             task = self._tasks.get(key)
             if task is None:
-                continue  # given up
+                continue  # the frame was abandoned
             if found is None:
                 self._settle(task, stage, Missing(End("dropped", "deadline")))
             elif isinstance(found, Missing):
@@ -419,7 +422,7 @@ class CameraPipeline:
 
     def _failure(self, stage: Stage, error: Exception) -> Missing:
         node = error.node if isinstance(error, PeerFailed) else self._services.name
-        # A script's error says where in the user's own file it is.
+        # A script's error already includes the location in the user's file.
         where = node if isinstance(error, ProgramError) else f"{node}: {stage.where}"
         if isinstance(error, BackendError) and error.backend:
             where += f": {error.backend}:{error.device}"

@@ -1,4 +1,4 @@
-"""Runs the pipelines of all cameras, and goes over from those of one plan to those of the next."""
+"""Runs the pipelines of all cameras, and switches them from one plan to the next."""
 
 from __future__ import annotations
 

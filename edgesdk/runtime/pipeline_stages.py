@@ -23,18 +23,22 @@ if TYPE_CHECKING:
     from edgesdk.values import Detections
 
 _LOOK_NS = 500_000_000
-# Another node is further away than this, and a place between the calls of others is soon found.
+# A call shorter than this runs locally: offloading would take longer, and it easily fits between
+# other calls.
 _BRIEF_NS = 2_000_000
 _HANDING_ON_NS = 10_000_000
 
 
 class Stage:
-    """Runs one planned operator on one camera, with its state where it keeps any.
+    """Runs one planned operator on one camera, and holds its state.
 
-    *index* is its number in the plan, *inputs* are those of the stages whose values it takes,
-    *thread* names the one that calls it if it is a user's own. Of an inference on *crops*, *boxes*
-    is the stage that says where they are. *regions* is set for a detector that runs on regions.
-    *twin* is the stage of the same detector for applications of the other exactness, if any.
+    Attributes:
+        index: Its index in the plan.
+        inputs: The indices of its input stages.
+        thread: For a custom operator, the name of the thread that calls it.
+        boxes: For an inference on *crops*, the stage that provides their boxes.
+        regions: Set for a detector that runs on regions.
+        twin: The stage of the same detector for applications with the opposite ``exact``, if any.
     """
 
     def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
@@ -64,8 +68,9 @@ class Stage:
         return self.step.step(*inputs, info)
 
     def asks(self, inputs: Sequence[Any], info: FrameInfo) -> Sequence[ImageRegion | OperatorCall]:
-        """Returns what an inference looks at: the frame, or one crop for each detection; or what
-        its backbone gave for these. For a user's operator it is the call."""
+        """Returns the items of this stage's request: the frame, one crop per detection, the
+        backbone's outputs for these, or a custom operator's call.
+        """
         if self.own:
             return [OperatorCall(tuple(inputs), info)]
         if self.on_backbone:
@@ -86,12 +91,12 @@ class Stage:
         return images if self.regions is None else 2
 
     def gathered(self, values: list[Any]) -> Any:
-        """Returns the stage's value, made of one value for each picture."""
+        """Combines the per-image *values* into the stage's value."""
         return values if self.crops else values[0]
 
     @property
     def where(self) -> str:
-        """Returns what it is and where it was written, for people."""
+        """Returns the operator's name and source location, for messages."""
         return f"{self.planned.name} ({self.planned.location})"
 
 
@@ -108,10 +113,10 @@ def _crop(
 
 @dataclass(frozen=True, slots=True)
 class RequestedOutputs:
-    """Says what one application wants of a frame.
+    """Lists the outputs that one application needs from a frame.
 
-    *outputs* has the operator's index by output name; *sinks* those that its streams declare, each
-    with an output's name and its operator's index. *operators* are all of these indices.
+    *outputs* maps output names to operator indices. *sinks* lists the sinks that its streams
+    declare, each with an output name and operator index. *operators* holds all of these indices.
     """
 
     app: str
@@ -123,17 +128,16 @@ class RequestedOutputs:
 
 @dataclass(frozen=True, slots=True)
 class ActiveStages:
-    """Says what happens to frames that passed one set of selectors."""
+    """Lists the outputs and stages for frames that passed one set of selectors."""
 
     requested: tuple[RequestedOutputs, ...]
     stages: tuple[Stage, ...]
 
 
 class StageGraph:
-    """Holds the part of *plan* that concerns *camera*. Owned by the dispatcher: selectors keep
-    state.
+    """Holds the part of *plan* for *camera*. Owned by the dispatcher, because selectors have state.
 
-    *sinks* are those that the plan declares, in its order.
+    *sinks* are the plan's declared sinks, in order.
     """
 
     def __init__(
@@ -157,14 +161,14 @@ class StageGraph:
                 stage.twin = detectors.get((stage.planned.key, not stage.planned.exact))
         own = [s for s in self.stages.values() if s.own and s.takes_frames]
         self.pixel_stages = [*(s for s in self.inferences if s.takes_frames), *own]
-        """Those that hold a frame's pixels while they wait and work on another thread."""
+        """The stages that hold a frame's pixels while they wait or run on another thread."""
         self.source = next(
             (s.index for s in self.stages.values() if s.planned.role == "source"), -1
         )
         self._selectors = [self.stages[i] for i in plan.selectors_of[camera]]
         self._choices: dict[frozenset[int], ActiveStages] = {}
         self.heads: dict[int, list[Stage]] = {}
-        """Of each backbone, the inferences on its outputs, where nothing else wants these."""
+        """For each backbone whose outputs feed only other inferences, those inferences."""
         named = (outputs for (_, on), outputs in plan.outputs.items() if on == camera)
         wanted = {index for outputs in named for index in outputs.values()}
         for stage in self.inferences:
@@ -174,15 +178,15 @@ class StageGraph:
         self.ladders = {i: plan.ladders[i] for i in self.stages if i in plan.ladders}
 
     def shared(self, other: StageGraph) -> list[tuple[Stage, Stage]]:
-        """Returns the stages that are the same operator here and in *other*, begun at the same
-        time."""
+        """Returns the pairs of stages, here and in *other*, with the same operator and
+        start time.
+        """
         theirs = {(s.planned.key, s.planned.exact): s for s in other.stages.values()}
         mine = ((stage, (stage.planned.key, stage.planned.exact)) for stage in self.stages.values())
         return [(stage, theirs[key]) for stage, key in mine if key in theirs]
 
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
-        """Returns the sinks that *app* declares on this camera, with the outputs that they are
-        given."""
+        """Returns the sinks that *app* declares on this camera, with their output names."""
         return [
             (sink, planned.output) for planned, sink in self._sinks if planned.application == app
         ]
@@ -190,8 +194,10 @@ class StageGraph:
     def look(
         self, info: FrameInfo, view: FrameView, history: FrameHistory | None = None
     ) -> tuple[ActiveStages, dict[int, Any]]:
-        """Asks the selectors about a frame. Returns the stages that it needs, and the views of it
-        that were made on the way, by index. *history* knows what gates decided."""
+        """Runs the selectors on a frame, reusing the gate decisions stored in *history*.
+
+        Returns the stages that the frame needs, and the views computed so far, by index.
+        """
         values: dict[int, Any] = {self.source: view}
         passed: set[int] = set()
         for stage in self._selectors:
@@ -236,21 +242,21 @@ class StageGraph:
 
 
 class StageLatencies:
-    """Estimates how long users' operators take, and so by when the stages before them must end.
+    """Estimates the run time of custom operators, to give earlier stages earlier deadlines.
 
-    In a cluster an executor runs what ends in time, and no sooner than it must. Were that the
-    frame's own deadline, frames would have their turn just before it, and all operators behind
-    would be late. Owned by the dispatcher; costs nothing where no operator is a user's own.
+    In a cluster, an executor may defer work until just before its deadline. If that were the
+    frame's deadline, all downstream operators would be late. Owned by the dispatcher. It costs
+    nothing if there are no custom operators.
     """
 
     def __init__(self) -> None:
         self._look_ns = 0
-        self._seen: dict[int, tuple[int, int]] = {}  # calls, and what they took together
+        self._seen: dict[int, tuple[int, int]] = {}  # call count and total time
         self._took: dict[int, int] = {}
         self._tails: dict[int, int] = {}
 
     def is_brief(self, index: int) -> bool:
-        """Returns whether operator *index* is over before it could have gone to another node."""
+        """Returns whether operator *index* is too fast to be worth offloading."""
         return self._took.get(index, _BRIEF_NS) < _BRIEF_NS
 
     def after(self, index: int) -> int:
@@ -258,14 +264,14 @@ class StageLatencies:
         return self._tails.get(index, 0)
 
     def until(self, index: int, deadline_ns: int, now_ns: int) -> int:
-        """Returns by when stage *index* must have ended for its frame to make *deadline_ns*; that
-        itself where there is too little time anyway."""
+        """Returns when stage *index* must finish for its frame to meet *deadline_ns*, or
+        *deadline_ns* itself if that time has already passed.
+        """
         sooner = deadline_ns - self.after(index)
         return sooner if sooner > now_ns else deadline_ns
 
     def look(self, graph: StageGraph, clocks: Mapping[int, StageClock], now_ns: int) -> None:
-        """Updates the estimates from what the operators of *graph* took since the last time; at
-        most twice a second."""
+        """Updates the estimates from recent run times, at most twice per second."""
         if now_ns < self._look_ns:
             return
         self._look_ns = now_ns + _LOOK_NS
@@ -281,7 +287,7 @@ class StageLatencies:
         for index in own:
             for before in _before(graph, index):
                 after.setdefault(before, set()).add(index)
-        # They have one thread, and may find it in the longest of them.
+        # The operators share one thread, so a call may have to wait for the longest of them.
         longest = max((self._took.get(index, 0) for index in own), default=0)
         wait = longest + longest // 16 + _HANDING_ON_NS
         self._tails = {
@@ -303,22 +309,22 @@ def _before(graph: StageGraph, index: int) -> set[int]:
 
 
 class Mark(Enum):
-    """Stands in the place of a stage's value while there is none."""
+    """Is a placeholder for a stage value that is not available."""
 
     RUNNING = "running"
-    GONE = "gone"  # pixels, given back to the ring
+    GONE = "gone"  # pixels that were released to the ring
 
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """Says that a stage will have no value for this frame, and how frames that need it end."""
+    """Marks a stage that has no value for this frame, with the outcome for results that need it."""
 
     end: End
 
 
 @dataclass(eq=False, slots=True)
 class PendingResult:
-    """Says what one application wants of one frame, and until when."""
+    """Holds the outputs that one application awaits from one frame, and its deadline."""
 
     stream: ResultStream
     requested: RequestedOutputs
@@ -327,14 +333,18 @@ class PendingResult:
 
 @dataclass(eq=False, slots=True)
 class FrameTask:
-    """Holds a frame that passed the selectors, its values by stage, and who waits for which of
-    them.
+    """Holds a frame in flight, with its stage values and pending results. Owned by the dispatcher.
 
-    *key* rises from frame to frame. *stages* are those to run, in topological order; *values* lacks
-    those that have not begun. *made*: stages that the provenance names; *known*: what
-    made those whose values were known from before; *rungs*: how those were done that may be less
-    exact; *rescored*: by which heads; *regions*: where detectors looked; *follows*: stages that
-    take the value of their twin. Owned by the dispatcher.
+    Attributes:
+        key: Increases from frame to frame.
+        stages: The stages to run, in topological order.
+        values: By stage index; stages that have not started are absent.
+        made: The stages to list in the provenance.
+        known: The provenance of values that were read from the history.
+        rungs: The rung used for each stage that has a ladder.
+        rescored: The score head applied to each stage.
+        regions: The regions that each detector processed.
+        follows: The stages that take their twin's value.
     """
 
     key: int
@@ -356,7 +366,7 @@ class FrameTask:
     follows: dict[int, Stage] = field(default_factory=dict)
 
     def rungs_of(self, app: str) -> list[PlannedRung]:
-        """Returns how the inferences were done that *app* wants, those that have a ladder."""
+        """Returns the rungs used for those inferences of *app* that have a ladder."""
         return [
             self.rungs[stage.index]
             for stage in self.stages
@@ -373,21 +383,20 @@ class FrameTask:
         ]
 
     def settled(self, index: int) -> bool:
-        """Returns whether stage *index* came to its end, with a value or without."""
+        """Returns whether stage *index* has finished, with or without a value."""
         return index in self.values and self.values[index] is not Mark.RUNNING
 
     def running(self) -> bool:
-        """Returns whether something of this frame is still on another thread, or waits for its
-        turn."""
+        """Returns whether any stage of this frame is still running or queued."""
         return any(value is Mark.RUNNING for value in self.values.values())
 
 
 @dataclass(eq=False, slots=True)
 class CropResults:
-    """Gathers the groups of crops of one stage until the last has come.
+    """Collects the groups of crops of one stage until all have completed.
 
-    *here* counts the groups that this node did; *elsewhere* has the others' outcomes. *frame*
-    is set where the crops are a detector's regions.
+    *here* counts the groups that ran locally, and *elsewhere* holds the other outcomes. *frame* is
+    set if the crops are a detector's regions.
     """
 
     values: list[Any]
@@ -398,7 +407,7 @@ class CropResults:
 
 
 def worst(missing: Sequence[Missing]) -> End:
-    """Returns one end for several: a failure is told before a drop."""
+    """Combines several outcomes into one; a failure takes precedence over a drop."""
     failed = [m.end for m in missing if m.end.state == "failed"]
     return (failed or [m.end for m in missing])[0]
 

@@ -1,4 +1,4 @@
-"""Provides live pictures with results, and does no work while nobody watches."""
+"""Provides live previews with results. It does no work while no preview is open."""
 
 from __future__ import annotations
 

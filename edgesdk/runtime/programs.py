@@ -1,4 +1,4 @@
-"""Brings programs to nodes: a zip by its SHA-256, unpacked once and run from there."""
+"""Distributes programs to nodes as zip files, identified by SHA-256 and unpacked once."""
 
 from __future__ import annotations
 
@@ -68,7 +68,8 @@ def pack_program(address: str) -> PackedProgram | None:
     data = packed.getvalue()
     if len(data) > MAX_ZIP_BYTES:
         raise ProgramError(
-            f"{where}: a program of {len(data) >> 20} MB; at most {MAX_ZIP_BYTES >> 20} MB travel"
+            f"{where}: the program is {len(data) >> 20} MB; the transfer limit is "
+            f"{MAX_ZIP_BYTES >> 20} MB"
         )
     digest = hashlib.sha256(data).hexdigest()
     return PackedProgram(digest, data, f"{_PREFIX}{digest}/{file.name}:{name}")
@@ -101,11 +102,11 @@ def unpack_program(data: bytes, folder: Path) -> None:
                     while part := packed.read(min(1 << 20, left + 1)):
                         left -= len(part)
                         if left < 0:
-                            raise ProgramError(f"a program of more than {_MAX_BYTES >> 20} MB")
+                            raise ProgramError(f"the program is larger than {_MAX_BYTES >> 20} MB")
                         out.write(part)
         beside.replace(folder)
     except (zipfile.BadZipFile, NotImplementedError, RuntimeError, EOFError, ValueError) as error:
-        raise ProgramError(f"not a zip file that can be read: {error}") from None
+        raise ProgramError(f"not a readable zip file: {error}") from None
     except OSError as error:
         raise ProgramError(f"cannot unpack a program: {error.strerror}") from None
     finally:
@@ -115,11 +116,11 @@ def unpack_program(data: bytes, folder: Path) -> None:
 def _entries(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.ZipInfo, PurePosixPath]]:
     found = [entry for entry in archive.infolist() if not entry.is_dir()]
     if not found or len(found) > _MAX_FILES:
-        raise ProgramError(f"a program of {len(found)} files; expected 1 to {_MAX_FILES}")
+        raise ProgramError(f"the program has {len(found)} files; expected 1 to {_MAX_FILES}")
     for entry in found:
         path = PurePosixPath(entry.filename)
         if path.is_absolute() or ".." in path.parts or "\\" in entry.filename:
-            raise ProgramError(f"a program with a file {entry.filename!r}, outside of its folder")
+            raise ProgramError(f"the program has a file {entry.filename!r} outside its folder")
         yield entry, path
 
 
@@ -165,9 +166,9 @@ class ProgramStore:
                 data = part.read_bytes()
                 part.unlink()
             except OSError as error:
-                raise ProgramError(f"cannot keep a program: {error.strerror}") from None
+                raise ProgramError(f"cannot store a program: {error.strerror}") from None
             if hashlib.sha256(data).hexdigest() != piece.sha256:
-                raise ProgramError("the program's bytes have another SHA-256 than it was named by")
+                raise ProgramError("the program does not match its declared SHA-256")
             unpack_program(data, folder)
             with suppress(OSError):  # unmarked is version 1 too
                 mark_folder(self._folder, _FORMAT, ProgramError)

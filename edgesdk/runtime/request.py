@@ -1,7 +1,7 @@
-"""Defines requests to a model or operator, their outcomes, and what produced the values.
+"""Defines requests to a model or operator, their outcomes, and their provenance.
 
-A request is the unit that the scheduler decides about: the pictures of one frame for one model, or
-one call of an operator that keeps no state. It may run on this node or on another one.
+A request is the unit of scheduling: the images of one frame for one model, or one call of a
+stateless operator. It may run locally or on a peer.
 """
 
 from __future__ import annotations
@@ -28,17 +28,15 @@ _OF_THE_BYTES = (
 )
 _Text = Annotated[str, msgspec.Meta(max_length=256)]
 
-# Pictures in one request (a frame group).
+# The maximum number of images in one request (a frame group).
 MAX_GROUP = 8
 
 
 class Execution(msgspec.Struct, frozen=True, array_like=True):
-    """Says what produced the bytes of a result, beside its operator: a variant in a runtime on a
-    node.
+    """Identifies the model variant, runtime and node that produced a result.
 
-    *model*: the variant's SHA-256. *executed_on*: the runtime's name of what ran it; *hardware*:
-    its maker's name. *codec*: what compressed the pictures on their way there; None where they
-    travelled raw.
+    *model* is the variant's SHA-256. *executed_on* is the runtime's name for the device, and
+    *hardware* the vendor's. *codec* is the wire codec, or None if the images were not compressed.
     """
 
     node: _Text
@@ -54,13 +52,16 @@ class Execution(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> str:
-        """Returns a hex SHA-256: equal keys promise equal bytes of equal frames."""
+        """Returns a hex SHA-256. Executions with equal keys produce identical bytes for equal
+        frames.
+        """
         said = [getattr(self, name) for name in _OF_THE_BYTES]
         return hashlib.sha256(msgspec.msgpack.encode(said)).hexdigest()
 
     def differences(self, other: Execution) -> list[str]:
-        """Returns what would have to be equal for equal bytes and is not, in the provenance's
-        words."""
+        """Returns the differences from *other* that can change the output, as named in
+        provenance.
+        """
         return [
             name.replace("codec", "wire codec").replace("model", "variant").replace("_", " ")
             for name in _OF_THE_BYTES
@@ -69,10 +70,10 @@ class Execution(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ModelRef(Protocol):
-    """Names a model or an operator that a request asks for, whichever node has it. Thread-safe.
+    """Identifies the model or operator of a request, independently of the node. Thread-safe.
 
-    *digest*: a hex SHA-256 that is equal on all nodes: a model card's digest, or an operator's id.
-    *name*: for people. *travels*: whether another node can do its work, as far as is known.
+    *digest* is a hex SHA-256 that is equal on all nodes: a card's digest or an operator id. *name*
+    is for display. *travels* is whether it can be offloaded, as far as is known.
     """
 
     @property
@@ -84,13 +85,15 @@ class ModelRef(Protocol):
 
 
 class Runnable(ModelRef, Protocol):
-    """Describes a model or an operator that this node can run. Thread-safe; :meth:`infer` is called
+    """Describes a model or operator that this node can run. Thread-safe; :meth:`infer` is called
     from one thread at a time.
 
-    *runs_on*: the device whose executor runs it. *instances*: itself and, after it, the same on
-    other devices. *max_batch*: the most pictures, or calls, of one batch. *costs_ns*: a first
-    estimate of what batches of 1, 2, ... take. *settled*: whether its times from now on tell what
-    later ones will be.
+    Attributes:
+        runs_on: The device whose executor runs it.
+        instances: This instance, followed by its instances on other devices.
+        max_batch: The maximum number of images or calls per batch.
+        costs_ns: Initial time estimates for batches of 1, 2, ...
+        settled: Whether its current run times are representative of later ones.
     """
 
     @property
@@ -105,20 +108,21 @@ class Runnable(ModelRef, Protocol):
     def settled(self) -> bool: ...
 
     def revive(self) -> None:
-        """Makes it run again after its device was lost. Raises EdgeError while that fails."""
+        """Reloads it after its device was lost. Raises EdgeError if the device is still
+        unusable.
+        """
         ...
 
     def execution(self, node: str = "") -> Execution:
-        """Returns what produces its bytes, on the node called *node*."""
+        """Returns its provenance when it runs on the node called *node*."""
         ...
 
     def shrink(self, pictures: Sequence[Any]) -> Sequence[Any]:
-        """Returns copies of what it needs of *pictures*, which :meth:`encode` takes too."""
+        """Returns copies of the needed parts of *pictures*, which :meth:`encode` also accepts."""
         ...
 
     def encode(self, pictures: Sequence[Any], *, exact: bool = False) -> tuple[Any, Sequence[Any]]:
-        """Returns the inputs for :meth:`infer`, and what :meth:`decode` needs beside the
-        outputs."""
+        """Returns the inputs for :meth:`infer`, and the geometries for :meth:`decode`."""
         ...
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any: ...
@@ -128,17 +132,20 @@ class Runnable(ModelRef, Protocol):
 
 
 class SerialBatch(NamedTuple):
-    """Joins the inputs or outputs of inferences that run one after another as one batch."""
+    """Holds the inputs or outputs of inferences that run sequentially but are scheduled as one
+    batch.
+    """
 
     each: Sequence[Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """Holds the nanoseconds of one request; *prepare*, *infer* and *decode* are those of its batch,
-    or its share of a :class:`SerialBatch`, the rest of which it has waited for.
+    """Holds the stage times of one request, in nanoseconds.
 
-    *wire*: what the way to another node and back took, beside the four others.
+    *prepare*, *infer* and *decode* are those of its batch. In a :class:`SerialBatch` they are its
+    share, and the rest counts as *queue*. *wire* is the additional transfer time to a peer and
+    back.
     """
 
     queue: int = 0
@@ -150,13 +157,17 @@ class Times:
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """Says what holds for all requests of one operator on one live camera.
+    """Holds the routing terms of all requests of one operator on one live camera.
 
-    *app* is the application whose share pays, with its *weight*; *apps* are all that want the
-    result. *operator* is the operator's id. *reach*: how far the camera's frames may go. *exact*:
-    an application wants the bytes that this node's own session gives, so frames travel raw, and
-    only to peers that have an equal one. *interactive*: who asks waits for the answer before he
-    asks again, so an early one is better than one in time.
+    Attributes:
+        app: The application that is charged for the work, with its *weight*.
+        apps: All applications that use the result.
+        operator: The operator id.
+        reach: How far the camera's frames may be offloaded.
+        exact: Results must be byte-identical to local ones, so frames are sent uncompressed and
+            only to peers with an equal session.
+        interactive: The client waits for each response before its next request, so low latency
+            matters more than just meeting the deadline.
     """
 
     camera: str
@@ -175,16 +186,21 @@ def _never() -> bool:
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """Asks for the values of pictures of one frame, or of one call of a user's operator: the unit
-    that the scheduler decides about.
+    """Requests the values for the images of one frame, or for one call of a custom operator.
 
-    *pictures* are ImageRegion or ResizedImage, or one OperatorCall. *stream* is the scheduler's.
-    *done* is the pipeline's and never called by the executor. *options* are the decoding options
-    (``score``, ``iou``) of the operator that asks. *captured_ns* and *terms* are given where other
-    nodes may do it; *origin* names the node that asks where that is another one. *exact*: its
-    values must not depend on what runs beside it. *ended*: its first outcome was settled. *whole*
-    is the request that this one is a part of. *abandoned* says whether nobody waits for it any
-    more: then it is dropped (``cancelled``) instead of run.
+    Attributes:
+        stream: The scheduler's stream number.
+        pictures: ImageRegion or ResizedImage items, or one OperatorCall.
+        done: The pipeline's callback. The executor never calls it.
+        options: The operator's decoding options (``score``, ``iou``).
+        captured_ns: The capture time; set if the request can be offloaded.
+        terms: Set if the request can be offloaded.
+        origin: The requesting node's name, if that is a peer.
+        exact: Its values must not depend on other requests in the batch.
+        ended: Its first outcome has been settled.
+        whole: The request of which this one is a part.
+        abandoned: Returns True once the result is no longer needed. The request is then dropped
+            (``cancelled``) instead of run.
     """
 
     stream: int
@@ -204,18 +220,16 @@ class Request:
 
 
 def runnable_of(request: Request) -> Runnable:
-    """Returns what *request* asks for, which is here once its turn has come."""
+    """Returns the model of *request*, which is loaded locally by the time the request runs."""
     return cast("Runnable", request.model)
 
 
 @dataclass(eq=False, slots=True)
 class Outcome:
-    """Says how a request ended: with *values*, one a picture; *dropped*, for a reason; or with an
-    *error*.
+    """Holds a request's outcome: *values* (one per image), a *dropped* reason, or an *error*.
 
-    *request* is None for what was no inference. *execution* says what ran it, where that was
-    another node or, without a node's name, another device of this one. *batch_ns*: what the whole
-    batch took in which it ran.
+    *request* is None for work that was not an inference. *execution* is set if it ran on a peer or,
+    with an empty node name, on another local device. *batch_ns* is the duration of its whole batch.
     """
 
     request: Request | None = None
@@ -239,15 +253,17 @@ class SplitRequest:
         self._ended: list[Outcome] = []
 
     def part(self, first: int, last: int) -> Request:
-        """Returns the request for the pictures from *first* up to *last*."""
+        """Returns the request for the images from *first* up to *last*."""
         self._left += 1
         return replace(
             self._request, pictures=self._request.pictures[first:last], whole=(self, first)
         )
 
     def add(self, outcome: Outcome, first: int) -> Outcome | None:
-        """Takes the outcome of the part that begins at *first*. Returns the whole request's once
-        its last part has ended; one failure fails all."""
+        """Adds the outcome of the part that starts at *first*.
+
+        Returns the whole request's outcome after its last part. One failed part fails the request.
+        """
         with self._lock:
             if outcome.values is not None:
                 self._values[first : first + len(outcome.values)] = outcome.values
@@ -276,7 +292,7 @@ def batch_sizes(items: int, most: int) -> list[int]:
 
 
 def split_requests(requests: Sequence[Request], most: int) -> list[tuple[Request, ...]]:
-    """Returns the requests of each batch, in order; a request may lie in several batches."""
+    """Returns the requests of each batch, in order; a request may span several batches."""
     if sum(len(request.pictures) for request in requests) <= most:
         return [tuple(requests)]
     jobs: list[list[Request]] = [[]]
@@ -300,9 +316,10 @@ def split_requests(requests: Sequence[Request], most: int) -> list[tuple[Request
 
 
 class ImageRegion(NamedTuple):
-    """Holds what a model looks at: *box* (x1, y1, x2, y2, pixels) of *image*, or all of it.
+    """Holds a model's input region: *box* (x1, y1, x2, y2 in pixels) of *image*, or the whole
+    image.
 
-    image: uint8 ``[h, w, 3]`` in the order of *colour*, or ``[h, w]`` for GRAY.
+    *image* is uint8 ``[h, w, 3]`` in the channel order of *colour*, or ``[h, w]`` for GRAY.
     """
 
     image: NDArray[np.uint8]
@@ -311,10 +328,10 @@ class ImageRegion(NamedTuple):
 
 
 class OperatorCall(NamedTuple):
-    """Holds the arguments of one call of a user's operator: the values of its streams, in order,
-    and the frame's info.
+    """Holds the arguments of one call of a custom operator: its streams' values in order, and the
+    frame's info.
 
-    Frames among *values* are FrameViews, in a ring until :meth:`RemoteOperator.shrink`.
+    Frames among *values* are FrameViews that point into a ring until :meth:`RemoteOperator.shrink`.
     """
 
     values: tuple[Any, ...]
@@ -331,6 +348,8 @@ def version_of(distribution: str) -> str:
 
 
 def is_gone(error: BaseException | None) -> bool:
-    """Returns whether *error* says that the device itself is gone, and not only one inference."""
+    """Returns whether *error* means that the device is lost, rather than that one
+    inference failed.
+    """
     retryable = isinstance(error, BackendError) and error.retryable
     return retryable and not isinstance(error, OutOfMemory)

@@ -1,4 +1,4 @@
-"""Reserves time on a node's devices for groups that are still on their way here."""
+"""Reserves time on a node's devices for offloaded groups that have not arrived yet."""
 
 from __future__ import annotations
 

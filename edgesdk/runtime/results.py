@@ -1,4 +1,4 @@
-"""Makes result records, and hands them to sinks and firmware in the order of capture."""
+"""Builds result records, and delivers them to sinks and firmware in capture order."""
 
 from __future__ import annotations
 
@@ -45,13 +45,14 @@ log = logging.getLogger(__name__)
 
 _TRY_AGAIN_NS = 1_000_000_000
 _RESTART = "restart: the process ended before this frame had its result"
-# Records whose arrival is awaited; beyond it the oldest is forgotten as if it had arrived.
+# The limit on records awaiting delivery. Beyond it, the oldest is treated as delivered.
 _AWAITED = 8192
 
 
 def decoder_of(source: Source) -> str:
-    """Returns what makes pixels of a source's bytes: the libraries that decode it, whether it comes
-    live or from a recording."""
+    """Names the libraries that decode a source, live or recorded. The text is hashed into execution
+    ids.
+    """
     if source.kind in (Kind.RING, Kind.SYNTHETIC):
         return str(source.kind.value)
     libraries = ("av", "opencv-contrib-python-headless")
@@ -62,10 +63,11 @@ def decoder_of(source: Source) -> str:
 def provenance(
     operator: PlannedOperator, ran: Execution, *, decoder: str, offload: Offload | None = None
 ) -> Provenance:
-    """Returns the entry of one operator; without *offload* it is equal for all frames of a camera.
+    """Returns one operator's provenance. Without *offload* it is the same for all frames of a
+    camera.
 
-    Its execution id promises equal bytes wherever the work was done: it covers the operator, and
-    all that produced them. *decoder* names what made pixels of the camera's bytes.
+    The execution id covers the operator and everything that affects its output, so equal ids mean
+    identical bytes on any node. *decoder* names the camera's video decoder.
     """
     return Provenance(
         operator=operator.name,
@@ -130,11 +132,11 @@ T = TypeVar("T")
 
 
 class Sequencer(Generic[T]):
-    """Puts the results of one camera in order, for one consumer. Not thread-safe.
+    """Reorders one camera's results for one consumer. Pure (``now_ns`` is an argument) and not
+    thread-safe.
 
-    It expects keys in order, is told what became of each, and releases them in that order. It waits
-    for a missing one until its deadline, and only while something newer waits behind it: nothing is
-    given up for a result that nobody needs yet. Pure: ``now_ns`` is an argument.
+    Keys are announced in order, settled in any order, and released in order. A missing key is
+    skipped only once its deadline has passed and a newer result is waiting behind it.
     """
 
     def __init__(self) -> None:
@@ -143,23 +145,23 @@ class Sequencer(Generic[T]):
         self._last = -1
 
     def expect(self, key: int, deadline_ns: int) -> None:
-        """Expects *key*, which is greater than all before, until *deadline_ns*."""
+        """Announces *key*, which must be greater than all earlier keys, with its deadline."""
         if key <= self._last:
             raise ValueError(f"key {key} after {self._last}")
         self._last = key
         self._deadlines[key] = deadline_ns
 
     def settle(self, key: int, value: T) -> bool:
-        """Takes what became of *key*. Returns False if its turn has passed, or it was settled
-        before."""
+        """Stores the result for *key*. Returns False if it was already skipped or settled."""
         if key not in self._deadlines or key in self._settled:
             return False
         self._settled[key] = value
         return True
 
     def ready(self, now_ns: int) -> list[tuple[int, T | None]]:
-        """Returns the keys whose turn it is, in order, with what became of them: None where that
-        did not come by its deadline."""
+        """Returns the keys that can be released, in order, with their results; None for a missed
+        deadline.
+        """
         out: list[tuple[int, T | None]] = []
         while self._settled:
             key, deadline_ns = next(iter(self._deadlines.items()))
@@ -172,10 +174,10 @@ class Sequencer(Generic[T]):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class FrameResult:
-    """Holds a record with the values that it was made of (None where it has no outputs).
+    """Holds a record and the values behind it (None if it has no outputs).
 
-    *declared* are the records for the sinks that the application's streams declare. *regions*
-    has the regions of each detector that runs on regions, labelled by kind.
+    *declared* holds the records for the sinks that the application's streams declare. *regions*
+    holds the regions of each detector that runs on regions, labelled by kind.
     """
 
     record: ResultRecord
@@ -185,11 +187,11 @@ class FrameResult:
 
 
 class ResultStream:
-    """Ends the frames of one application on one camera, and delivers their records in order.
+    """Completes the frames of one application on one camera, and delivers their records in order.
 
-    *deliver* is called once for each record, in the order of capture but for those that missed
-    their turn. It is given a function to call, on the dispatcher, when the record is where it
-    should be. Owned by the dispatcher.
+    *deliver* is called once per record, in capture order except for records that were skipped for
+    lateness. It receives a function to call on the dispatcher once the record has reached its
+    sinks. Owned by the dispatcher.
     """
 
     def __init__(
@@ -199,20 +201,21 @@ class ResultStream:
         self.latency = LatencyHistogram()
         self.last_outputs: dict[str, Any] = {}
         self.last_rung = 0, 1.0
-        """Its number, and its accuracy."""
+        """The rung number and accuracy of the last record."""
         self._deliver = deliver
         self._order: Sequencer[tuple[FrameInfo, FrameResult]] = Sequencer()
 
     def open(self, task: FrameTask, deadline_ns: int) -> None:
-        """Opens the ledger's entry of a frame."""
+        """Opens a frame's ledger entry."""
         self.channel.open(task.info)
         self._order.expect(task.key, deadline_ns)
 
     def close(
         self, task: FrameTask, wanted: PendingResult, made_by: Sequence[Provenance], now_ns: int
     ) -> FrameResult:
-        """Ends *task* for this application; every stage that it wants is settled. Returns its
-        result."""
+        """Completes *task* for this application and returns its result. All of its stages must be
+        settled.
+        """
         requested, app = wanted.requested, self.channel.app
         values = {index: task.values[index] for index in requested.operators}
         missing = [value for value in values.values() if isinstance(value, Missing)]
@@ -246,7 +249,7 @@ class ResultStream:
         return result
 
     def release(self, now_ns: int) -> None:
-        """Delivers the records whose turn it is."""
+        """Delivers the records that are next in order."""
         for _, found in self._order.ready(now_ns):
             if found is not None:
                 self._hand_over(*found)
@@ -256,17 +259,18 @@ class ResultStream:
 
 
 def _with_output(made: ResultRecord, output: str, value: Any) -> ResultRecord:
-    """Returns the part of the record *made* that holds one output, with an id of its own: a sink
-    may get several of them."""
+    """Returns a copy of the record *made* with one output and a distinct id, because a sink may
+    receive several for one frame.
+    """
     return msgspec.structs.replace(made, id=f"{made.id}/{output}", outputs={output: _json(value)})
 
 
 def _unsayable(outputs: Mapping[str, Any]) -> str | None:
-    """Explains why *outputs* cannot become a record: a user's operators may return anything."""
+    """Returns why *outputs* cannot be encoded, or None. Custom operators may return any type."""
     for name, value in outputs.items():
         if not _has_json_form(value):
             kind = type(value).__name__
-            what = "and what it holds" if hasattr(value, "to_json") else "which"
+            what = "and its content" if hasattr(value, "to_json") else "which"
             return f"output {name!r} is a {kind}, {what} has no JSON form"
     return None
 
@@ -280,7 +284,7 @@ def _has_json_form(value: Any) -> bool:
 
 
 def _of_users(value: Any) -> Any:
-    """Returns the part of *value* that may come from the user's own code."""
+    """Returns the part of *value* that may come from a custom operator."""
     if isinstance(value, Measurement):
         return plain(value.fields)
     if isinstance(value, Detections):
@@ -289,13 +293,12 @@ def _of_users(value: Any) -> Any:
 
 
 class ResultsRing:
-    """Tells the firmware that publishes ring *ring* what became of its frames, in ring
-    ``NAME.results``.
+    """Publishes frame results in ``NAME.results`` for the firmware that writes the ring *ring*.
 
-    The firmware may come and go. *epoch_of* gives the ring's epoch of an incarnation. Of an
-    application's outputs the first detections go along (tracks before untracked ones), and the
-    first two numbers of its first measurement. Where another agent has the ring of results, that is
-    logged once, and tried again. Owned by the dispatcher.
+    The firmware may restart at any time. *epoch_of* maps an incarnation to the ring's epoch. A
+    result carries the application's first detections (tracks are preferred) and the first two
+    integers of its first measurement. If another agent owns the results ring, that is logged once
+    and opening is retried. Owned by the dispatcher.
     """
 
     def __init__(self, ring: str, camera: str, epoch_of: Callable[[int], int]) -> None:
@@ -307,7 +310,7 @@ class ResultsRing:
         self._told = False
 
     def tell(self, result: FrameResult) -> None:
-        """Publishes what became of a frame; never waits, never raises."""
+        """Publishes a frame's result. Never blocks or raises."""
         if self._writer is None and time.monotonic_ns() >= self._try_at_ns:
             self._open()
         if self._writer is None:
@@ -328,7 +331,7 @@ class ResultsRing:
             log.debug("camera %s: a result was not sent to its firmware: %s", self._camera, error)
 
     def close(self) -> None:
-        """Closes the ring of results."""
+        """Closes the results ring."""
         if self._writer is not None:
             self._writer.close()
             self._writer = None
@@ -339,7 +342,7 @@ class ResultsRing:
         except (RingError, OSError) as error:
             self._try_at_ns = time.monotonic_ns() + _TRY_AGAIN_NS
             if not self._told:
-                log.warning("camera %s: %s; its firmware gets no results", self._camera, error)
+                log.warning("camera %s: %s; its firmware receives no results", self._camera, error)
             self._told = True
 
 
@@ -357,15 +360,18 @@ def _measure(values: Mapping[str, Any]) -> tuple[int, int]:
 
 
 class ResultStore:
-    """Hands each record to its sinks, and remembers which frames have no record yet.
+    """Delivers each record to its sinks, and tracks the frames whose records are not yet written.
 
-    ``sinks`` are all that are open; those of ``everything`` get the records of all applications,
-    beside the ones that the applications declare. A frame's entry in the ``journal`` is forgotten
-    (see :meth:`Channel.delivered`) once every file has its record; other sinks keep what they were
-    given on disk. The journal is None where results go nowhere that outlives the process;
-    ``incarnations`` has the last one of each camera, of earlier runs too. ``jobs``: what keeps
-    results for operators, on a standing node. Owned by the dispatcher, but for :meth:`start`,
-    :meth:`open_declared`, :meth:`stats` and :meth:`close`.
+    A frame's journal entry is cleared (see :meth:`Channel.delivered`) once every file sink has
+    written its record; other sinks keep their outbox on disk. Owned by the dispatcher, except for
+    :meth:`start`, :meth:`open_declared`, :meth:`stats` and :meth:`close`.
+
+    Attributes:
+        sinks: All open sinks.
+        everything: The sinks that receive the records of all applications.
+        journal: None if no result outlives the process.
+        incarnations: Each camera's last incarnation, including earlier runs.
+        jobs: On a standing node, stores results for the cluster's administrators.
     """
 
     def __init__(self, config: Config) -> None:
@@ -390,10 +396,10 @@ class ResultStore:
         on_result: Callable[[dict[str, Any]], object] | None,
         standing: bool = False,
     ) -> None:
-        """Opens the sinks of a run: those of *plan*, *out* and *on_result*; and its journal. Hands
-        on the ends of the frames that an earlier run left open there.
+        """Opens the journal and the sinks of a run: those of *plan*, *out* and *on_result*.
 
-        A *standing* node's sinks change under way: it has one journal for all. Raises SinkError.
+        Frames that an earlier run left open are reported as failed. A *standing* node's sinks can
+        change, so it has one journal for all of them. Raises SinkError.
         """
         if out is not None:
             self.everything.append(self.sinks.open("jsonl", {"path": out}))
@@ -428,23 +434,25 @@ class ResultStore:
         return [self.sinks.open(planned.kind, planned.params) for planned in plan.sinks]
 
     def note_incarnation(self, camera: str, number: int) -> None:
-        """Remembers that *camera* reached incarnation *number*, which is rare."""
+        """Records that *camera* reached incarnation *number*."""
         if self.incarnations.get(camera, 0) < number:
             self.incarnations[camera] = number
             if self.journal is not None:
                 self.journal.note_incarnation(camera, number)
 
     def open_ring(self, camera: str, ring: str, epoch_of: Callable[[int], int]) -> None:
-        """Tells the firmware that publishes *ring* what becomes of *camera*'s frames."""
+        """Starts publishing *camera*'s results to the firmware that writes *ring*."""
         self._rings[camera] = ResultsRing(ring, camera, epoch_of)
 
     def close_ring(self, camera: str) -> None:
-        """Ends what :meth:`open_ring` began, if it did."""
+        """Closes the results ring of *camera*, if it has one."""
         if camera in self._rings:
             self._rings.pop(camera).close()
 
     def deliver(self, result: FrameResult, forget: Callable[[], None]) -> None:
-        """Hands *result* on; calls *forget* once nothing of it needs to be remembered."""
+        """Passes *result* to its sinks, and calls *forget* once its journal entry can
+        be cleared.
+        """
         ring = self._rings.get(result.record.camera)
         if ring is not None:
             ring.tell(result)
@@ -458,7 +466,7 @@ class ResultStore:
             self._awaited.popleft()[1]()
 
     def acknowledge(self) -> None:
-        """Forgets the entries whose records are in their files by now."""
+        """Clears the journal entries whose records have reached their files."""
         if not self._awaited:
             return
         stats = {sink: sink.stats() for sink in self._put if sink.writes_file}
@@ -467,20 +475,20 @@ class ResultStore:
             self._awaited.popleft()[1]()
 
     def forget(self, sinks: Iterable[Sink]) -> None:
-        """Awaits nothing of *sinks*, which are closed."""
+        """Stops waiting for *sinks*, which are closed."""
         for sink in sinks:
             self._put.pop(sink, None)
         self.acknowledge()
 
     def stats(self) -> dict[str, SinkStats]:
-        """Returns where each sink stands, by name."""
+        """Returns each sink's delivery counters, by name."""
         return {**self.sinks.stats(), **({} if self.jobs is None else self.jobs.stats())}
 
     def close(self, timeout: float) -> None:
-        """Delivers what can be delivered in *timeout* seconds, and closes all sinks.
+        """Flushes for up to *timeout* seconds, and closes all sinks.
 
-        A standing node's journal stays if a record did not arrive. No other does: the next run with
-        the same file may be of other applications.
+        A standing node keeps its journal if a record was not delivered. Other journals are removed,
+        because the next run with the same file may have different applications.
         """
         for camera in list(self._rings):
             self.close_ring(camera)
@@ -500,7 +508,8 @@ class ResultStore:
 
 
 def _journal_name(files: Sequence[str], plan: ExecutionPlan) -> str:
-    """Returns a name that the next run with these files has too; without any, with its applications
-    and cameras."""
+    """Returns a name that is stable across runs with the same files or, without files, the same
+    applications and cameras.
+    """
     what = [str(Path(file).resolve()) for file in files] or [f"{a}@{c}" for a, c in plan.outputs]
     return hashlib.sha256("\n".join(sorted(what)).encode()).hexdigest()[:16]

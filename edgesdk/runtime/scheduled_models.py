@@ -1,4 +1,4 @@
-"""Tells an executor's scheduler which devices may run which model, and what that costs there."""
+"""Registers models with an executor's scheduler: their eligible devices and their costs."""
 
 from __future__ import annotations
 

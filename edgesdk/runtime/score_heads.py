@@ -1,6 +1,6 @@
-"""Applies what was learnt about a model on a camera, as the node's state says at this moment.
+"""Applies each camera's score heads from the node's state directory.
 
-``edgesdk models adapt`` writes the heads; no restart is needed.
+``edgesdk models adapt`` writes the heads. They take effect without a restart.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Removes names in shared memory: this process's, and those that killed processes left behind.
+"""Removes shared memory segments of this process, and those that killed processes left behind.
 
-Rings and bells of an agent begin with ``agent-PID-``. Capture workers remove theirs when the agent
-dies; where they were killed too, the next agent that starts removes what no living process has.
+The names of an agent's rings and bells begin with ``agent-PID-``. Capture workers remove theirs
+when the agent dies. If they were killed too, the next agent removes the segments that no live
+process uses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides under which key the history holds the value of an inference, and when it is reused."""
+"""Determines the history key of an inference's value, and when a stored value is reused."""
 
 from __future__ import annotations
 

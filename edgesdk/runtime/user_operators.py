@@ -1,14 +1,14 @@
-"""Runs the operators that users write, on one thread for each application and camera: no slow one
-slows another.
+"""Runs custom operators on one thread per application and camera, so that they cannot delay each
+other.
 
-An application's operators are called one at a time for a camera, so what they keep for it needs no
-locks: those with state in the order of capture, the others as their values come. What one raises
-fails that frame for that application and nothing else; one that never returns costs its application
-all further frames of that camera, and nobody else anything.
+An application's operators are called one at a time for each camera, so per-camera state needs no
+locks. Stateful operators run in capture order, and stateless ones as their inputs arrive. An
+exception fails that frame for that application only. An operator that never returns blocks only
+that application on that camera.
 
-An operator without state depends on its arguments alone, so in a cluster another node that has the
-same one (its id covers its source, its parameters and all before it) may do a call. To an executor
-it is what a loaded model is: it has a cost, which is measured, and a place in a scheduler.
+A stateless operator depends only on its arguments, so any peer that has the same operator can run a
+call. (The id covers its source, its parameters and everything upstream.) An executor treats it like
+a loaded model, with a measured cost and a place in the scheduler.
 """
 
 from __future__ import annotations
@@ -300,7 +300,8 @@ class OperatorRegistry:
                     self._executor(app).add_model(operator)
                 except SchedulerFull:
                     log.warning(
-                        "%s of %s runs on this node only: no more operators can run on others",
+                        "%s of %s runs on this node only: the limit of offloadable operators is "
+                        "reached",
                         planned.name,
                         app,
                     )
@@ -324,7 +325,7 @@ class OperatorRegistry:
             executor = before[operator.runs_on]
             if operator.runs_on in used and not executor.remove_model(operator, _LEAVE_S):
                 log.warning(
-                    "%s of %s does not end: it was removed while it ran",
+                    "%s of %s was removed while running and has not returned",
                     operator.name,
                     operator.runs_on,
                 )

@@ -1,1 +1,1 @@
-"""Runs OpenCV scripts of users on cameras, each in a sandbox; these import edgesdk.camera."""
+"""Runs users' OpenCV scripts on cameras, each in a sandbox. The scripts import edgesdk.camera."""

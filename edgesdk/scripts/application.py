@@ -1,4 +1,4 @@
-"""Makes an application of an OpenCV script: ``SCRIPT.py:script``."""
+"""Wraps an OpenCV script as an application: ``SCRIPT.py:script``."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Script:
 
     def step(self, image: np.ndarray, info: edge.FrameInfo) -> edge.Measurement:
         if len(self._failures) > RESTARTS:
-            raise ProgramError(f"began again {RESTARTS} times, and failed: {self._last}")
+            raise ProgramError(f"restarted {RESTARTS} times and failed again: {self._last}")
         header = FrameHeader(
             info.sequence,
             info.capture_utc_ns / 1e9,

@@ -1,7 +1,7 @@
-"""Runs a script within its sandbox: confines the process further, then gives it to the script.
+"""Runs inside the sandbox: restricts the process further, then executes the script.
 
-Bubblewrap has taken network, home and all other files away. What is left to bound is what a process
-may use: memory, processor, other processes. That needs no rights, and cannot be undone.
+Bubblewrap has already removed access to the network, the home directory and other files. This
+module limits memory, CPU and process creation. The limits need no privileges and cannot be undone.
 """
 
 from __future__ import annotations

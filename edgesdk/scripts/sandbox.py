@@ -66,7 +66,7 @@ def check_sandbox() -> None:
     tried = subprocess.run([*_sandbox(), "true"], capture_output=True, text=True, check=False)
     if tried.returncode:
         raise ProgramError(
-            f"scripts run in a sandbox only, and bubblewrap cannot make one here: "
+            "scripts run in a sandbox only, and bubblewrap cannot create one on this machine: "
             f"{tried.stderr.strip()[:300]}; the system must allow user namespaces"
         )
 
@@ -153,11 +153,11 @@ class ScriptProcess:
         self._words = b""
         self._listener = threading.Thread(target=self._listen, name="script words", daemon=True)
         self._listener.start()
-        with self._within(START_S, f"did not begin to read its camera within {START_S:g} s"):
+        with self._within(START_S, f"did not start reading its camera within {START_S:g} s"):
             self.ended = self._answer().ended
         if self.ended:
             self.close()
-            raise ProgramError(f"{script.name}: ended without reading a frame")
+            raise ProgramError(f"{script.name}: exited without reading a frame")
 
     def look(self, header: FrameHeader, pixels: NDArray[np.uint8]) -> dict[str, Any]:
         """Shows the script a frame, and returns what it saved. Raises ProgramError with its
@@ -188,7 +188,7 @@ class ScriptProcess:
             yield
         except TimeoutError:
             self.close()
-            raise ProgramError(f"{self._script.name}: {complaint}, and was ended") from None
+            raise ProgramError(f"{self._script.name}: {complaint}, and was terminated") from None
         except (OSError, EOFError):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(2.0)
@@ -209,9 +209,9 @@ class ScriptProcess:
             read_header(value["jpeg"])
             size -= len(value["jpeg"])
         if size > VALUE_BYTES:
-            raise ValueError(f"{size} bytes beside its pictures; at most {VALUE_BYTES} a frame")
+            raise ValueError(f"{size} bytes excluding images; at most {VALUE_BYTES} per frame")
         if _is_deep(answer.fields):
-            raise ValueError(f"lists or dicts within each other; at most {_LEVELS} levels")
+            raise ValueError(f"lists or dicts nested too deeply; at most {_LEVELS} levels")
         return answer
 
     def _receive(self, size: int) -> bytearray:
@@ -246,6 +246,6 @@ class ScriptProcess:
         if not found:
             code = self._process.returncode
             if code == 0:
-                return "ended without looking at a frame: it reads them from edgesdk.camera.open()"
-            return f"ended with code {code}{f': {text.splitlines()[-1]}' if text else ''}"
+                return "exited without reading a frame: read frames from edgesdk.camera.open()"
+            return f"exited with code {code}{f': {text.splitlines()[-1]}' if text else ''}"
         return f"{trace.splitlines()[-1]}\n{found}{trace}"

@@ -1,4 +1,4 @@
-"""People at the door, and how many there have been."""
+"""Tracks and counts people at the door."""
 
 from __future__ import annotations
 

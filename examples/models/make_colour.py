@@ -1,7 +1,7 @@
-"""Makes colour.onnx: which of ten colours the middle of an image has. Needs the package onnx.
+"""Generates colour.onnx, which classifies the centre of an image as one of ten colours.
 
-Nothing is trained: the mean colour of the middle is compared with a palette, and the distances
-become probabilities. It stands for a classifier of your own.
+It needs the package onnx. Nothing is trained: the centre's mean colour is compared with a palette,
+and the distances become probabilities. The model is a placeholder for a real classifier.
 """
 
 from pathlib import Path

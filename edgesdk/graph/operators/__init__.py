@@ -1,11 +1,11 @@
-"""Implements the built-in operators, frame by frame: pure, no clock, no I/O, no thread.
+"""Implements the built-in operators. They are pure: no clock, no I/O and no threads.
 
-A class in here is made once a stream with the operator's parameters, and its ``step`` takes the
-values of the operator's inputs in order and then the frame's FrameInfo. What it gives depends on
-what its steps were given alone.
+Each class is instantiated once per stream with the operator's parameters. Its ``step`` takes the
+values of the operator's inputs in order, then the frame's FrameInfo. The output depends only on the
+arguments of this and earlier steps.
 
-To add an operator: a class here, its line in ``_CLASSES``, and a method of the stream that users
-call it on, in :mod:`edgesdk.graph.streams`.
+To add an operator, write a class in this package, list it in ``_CLASSES``, and add a stream method
+in :mod:`edgesdk.graph.streams`.
 """
 
 from __future__ import annotations

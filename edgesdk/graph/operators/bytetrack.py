@@ -136,7 +136,7 @@ class ByteTrack:
         came = read_state(state, _TrackState)
         ids = [track[0] for track in came.tracks if track[0]]
         if len(set(ids)) < len(ids) or max(ids, default=0) > came.last_id:
-            raise ValueError("the state has track ids that are unknown or stand twice")
+            raise ValueError("the state has unknown or duplicate track ids")
         numbers = np.array([track[5] for track in came.tracks], float).reshape(-1, 20)
         check_finite(*numbers.ravel())
         if (np.abs(numbers) > _LARGEST).any() or (

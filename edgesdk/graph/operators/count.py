@@ -1,8 +1,8 @@
-"""Counts tracks: in view, seen so far, crossing a line; and measures how long each stays.
+"""Counts tracks in view, in zones and across lines, and measures dwell time.
 
-One frame is no evidence: a detector that loses somebody's legs for a moment moves the feet by half
-a person. So a track is believed to be in a zone, out of it, or beyond a line once it was seen there
-in *confirm* frames in a row; to be unseen in more than as many breaks the row.
+A single frame is unreliable: a detector that briefly misses a person's legs moves the anchor by
+half their height. A track therefore enters a zone, leaves it or crosses a line only after *confirm*
+consecutive frames. Being undetected for more than *confirm* frames resets that count.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Computes with points, polygons and lines, in [0, 1] of the frame."""
+"""Provides geometry for points, polygons and lines, in [0, 1] of the frame."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Gives tracks an identity across cameras, from embeddings of a few of their pictures.
+"""Assigns tracks an identity across cameras, from embeddings of a few of their crops.
 
-What the cameras know together is a :class:`~edgesdk.identity.directory.IdentityDirectory`, with
-which the node connects both operators. Alone they look at nothing and know nobody.
+The cameras share an :class:`~edgesdk.identity.directory.IdentityDirectory`, to which the node
+connects both operators. Without one, they select no crops and assign no identities.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _vectors(embeddings: Any, count: int) -> list[Vector]:
         vectors = []
     if len(vectors) != count or len({len(vector) for vector in vectors}) > 1:
         raise GraphError(
-            f"identify: the embedder gave {len(given)} embeddings for {count} tracks; expected a "
-            "list with one vector of numbers, all equally long, for each"
+            f"identify: the embedder returned {len(given)} embeddings for {count} tracks; "
+            "expected a list with one numeric vector per track, all of equal length"
         )
     return vectors

@@ -1,4 +1,4 @@
-"""Samples frames: by capture time, or some in a row."""
+"""Samples frames by capture time, or in bursts of consecutive frames."""
 
 from __future__ import annotations
 

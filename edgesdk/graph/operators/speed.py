@@ -1,4 +1,4 @@
-"""Measures speed on the ground, by a homography from the picture to metres."""
+"""Measures ground speed with a homography from image coordinates to metres."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def _later(places: Sequence[Place], ahead_ns: int) -> list[Place]:
 
 Homography = tuple[tuple[float, float, float], ...]
 
-_EXPECTED = "metres a pixel (a number above 0), or 3 rows of 3 numbers (an invertible homography)"
+_EXPECTED = "metres per pixel (a number above 0), or 3 rows of 3 numbers (an invertible homography)"
 
 
 def plane_of(scale: object) -> float | Homography:

@@ -1,9 +1,8 @@
-"""Defines the counting operators' state of each track, and the state that moves to another node.
+"""Defines the counting operators' per-track state, and its format for migration between nodes.
 
-State is plain data, small enough for one operator's part of a request, and has a version: what
-another version wrote, or what is malformed, is refused as a whole, and the operator starts anew.
-Times are of the CLOCK_MONOTONIC of the node that wrote them; the reader is told how far its own
-clock is ahead.
+Exported state is versioned plain data, small enough for one operator's part of a request. State
+that is malformed or has another version is rejected as a whole, and the operator starts afresh.
+Times are on the writer's CLOCK_MONOTONIC; the reader is given the offset of its own clock.
 """
 
 from __future__ import annotations
@@ -48,13 +47,13 @@ def read_state(state: Any, kind: type[S]) -> S:
     try:
         return msgspec.convert(state, kind)
     except msgspec.ValidationError as error:
-        raise ValueError(f"a state that this operator cannot read: {error}") from None
+        raise ValueError(f"this operator cannot read the state: {error}") from None
 
 
 def check_finite(*numbers: float) -> None:
     """Raises ValueError if one of *numbers* is infinite or not a number."""
     if not all(map(math.isfinite, numbers)):
-        raise ValueError("a state with a number that is infinite or NaN")
+        raise ValueError("the state contains an infinite or NaN number")
 
 
 @dataclass(frozen=True, slots=True)

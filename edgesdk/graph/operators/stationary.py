@@ -1,4 +1,4 @@
-"""Remembers where tracked objects have stood still, so that they survive an occlusion."""
+"""Records where tracked objects were stationary, so that their tracks survive an occlusion."""
 
 from __future__ import annotations
 

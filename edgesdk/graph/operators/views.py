@@ -1,4 +1,4 @@
-"""Cuts a part out of the frame: a box or a polygon."""
+"""Restricts a frame to a box or a polygon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Aggregates over time."""
+"""Aggregates values over time windows."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class Window:
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         came = read_state(state, _WindowState)
         if came.length_ns != self._nanoseconds:
-            raise ValueError("the state is of windows of another length")
+            raise ValueError("the state was saved with a different window length")
         for sums in (came.open, came.closed):
             check_finite(sums.total, sums.least, sums.most, sums.last)
         self._open, self._closed = came.open, came.closed

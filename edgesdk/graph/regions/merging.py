@@ -1,8 +1,8 @@
 """Merges the detections of overlapping regions, so that each object has one box.
 
-Plain non-maximum suppression keeps the parts of an object that a region's edge cuts off, because a
-part overlaps the whole too little. So two boxes are compared only within the area that both of
-their regions show. Equal there, they are one object.
+Plain non-maximum suppression keeps the fragments of an object that a region's edge cuts off,
+because a fragment overlaps the whole box too little. Two boxes are therefore compared only within
+the area that both regions cover. If they match there, they are one object.
 """
 
 from __future__ import annotations

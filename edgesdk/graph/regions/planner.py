@@ -1,8 +1,8 @@
 """Chooses the regions of each frame of one stream: tiles, motion, known objects and a sweep.
 
-In mode ``auto`` an object is examined again while something moves at its place. While nothing does,
-its last detection is repeated, so a full car park costs no more inferences than an empty one. The
-sweep confirms it, or finds that it is gone.
+In mode ``auto``, an object is examined again while there is motion at its position. Otherwise its
+last detection is repeated, so a full car park costs no more inferences than an empty one. The sweep
+confirms the object or finds that it is gone.
 """
 
 from __future__ import annotations

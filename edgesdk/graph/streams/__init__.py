@@ -1,8 +1,8 @@
-"""Defines the streams from which an application's function is built.
+"""Defines the streams from which an application is built.
 
-A stream stands for the values that an operator will give, frame by frame. Calling a method adds an
-operator and returns a new stream; nothing is computed, and no stream ever changes. Coordinates are
-in [0, 1] of the whole frame; durations are ``"500ms"``, ``"2s"`` or a number of seconds.
+A stream represents an operator's values, frame by frame. Streams are immutable: calling a method
+adds an operator to the graph and returns a new stream, without computing anything. Coordinates are
+in [0, 1] of the whole frame. Durations are ``"500ms"``, ``"2s"`` or a number of seconds.
 """
 
 from edgesdk.graph.streams.base import (

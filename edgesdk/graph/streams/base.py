@@ -1,4 +1,4 @@
-"""Defines what every stream can do: feed a user's operator, a window, a sink."""
+"""Defines the base stream and its methods: custom operators, time windows and sinks."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ W = TypeVar("W")
 
 
 class UnknownOperator(GraphError, AttributeError):
-    """Combines both errors, so that hasattr and copy work on streams."""
+    """Is also an AttributeError, so that hasattr and copy work on streams."""
 
 
 class Stream(Generic[V]):
-    """Carries values of type *V*, one a frame, when the stream's selectors pass."""
+    """Carries one value of type *V* for each frame that passes the stream's selectors."""
 
     _what: ClassVar[str] = "values"
     _of: ClassVar[dict[str, type[Stream[Any]]]] = {}
@@ -56,7 +56,7 @@ class Stream(Generic[V]):
             raise _no_such_operator(self, name)
 
     def __setattr__(self, name: str, value: object) -> NoReturn:
-        raise mistake(f"{name} = ...", "a stream cannot be changed: every operator gives a new one")
+        raise mistake(f"{name} = ...", "a stream is immutable: every operator returns a new stream")
 
     def __repr__(self) -> str:
         return f"<stream of {self._what} from {self._node.kind} at {self._node.place}>"
@@ -121,11 +121,12 @@ class Stream(Generic[V]):
     ) -> Stream[W]: ...
 
     def apply(self, function: Any, /, *others: Stream[Any], **params: Any) -> Any:
-        """Applies an operator of your own: *function* is decorated with
-        ``@edge.operator(version=1)``.
+        """Applies a custom operator to each frame for which all of its streams have a value.
 
-        others: further streams, whose values it takes after this one's. params: its parameters,
-        plain data. It runs on frames for which all its streams have a value.
+        Args:
+            function: A function or class decorated with ``@edge.operator(version=1)``.
+            *others: Further streams. The operator receives their values after this stream's value.
+            **params: The operator's parameters, as plain data.
         """
         name = getattr(function, "__name__", type(function).__name__)
         if not isinstance(function, Operator):
@@ -139,14 +140,14 @@ class Stream(Generic[V]):
             if not isinstance(other, Stream):
                 raise mistake(
                     function.name,
-                    f"expected a stream, not {other!r:.60}; parameters are given by name",
+                    f"expected a stream, not {other!r:.60}; pass parameters by name",
                 )
             _check_same_build(function.name, self._node.build, other._node.build)
         for key, value in params.items():
             if isinstance(value, Stream):
                 raise mistake(
                     function.name,
-                    f"{key}= is given a stream; give streams without a name, in order",
+                    f"{key}= received a stream; pass streams as positional arguments",
                 )
         streams = (self, *others)
         node = self._add(
@@ -164,12 +165,17 @@ class Stream(Generic[V]):
     def window(
         self, *, seconds: float | str, aggregate: str = "mean", field: str | None = None
     ) -> MeasurementStream:
-        """Aggregates values over time windows: *seconds* of capture time each, end to end.
+        """Aggregates values over consecutive, non-overlapping windows of capture time.
 
-        aggregate: mean, max, min, sum or last. field: of a measurement, the name of one of its
-        numbers (needed if it has several); of detections ``count`` (the default), ``score``, or an
-        attribute. Gives ``value`` of the last whole window (null before there is one), the number
-        of ``frames`` in it, and ``running``, the aggregate of the window that is open.
+        The measurement has ``value``, the aggregate of the last complete window (null until there
+        is one); ``frames``, the number of frames in that window; and ``running``, the aggregate of
+        the current window.
+
+        Args:
+            seconds: The window length.
+            aggregate: ``mean``, ``max``, ``min``, ``sum`` or ``last``.
+            field: The number to aggregate. For a measurement, a field name, which is required if it
+                has several. For detections, ``count`` (the default), ``score`` or an attribute.
         """
         if self._node.gives == "frames":
             raise _no_such_operator(self, "window")
@@ -186,7 +192,7 @@ class Stream(Generic[V]):
 
     @check.call_checked
     def to_jsonl(self, path: str, *, name: str | None = None) -> Self:
-        """Appends result records with this stream's values to *path*, one JSON line each."""
+        """Appends result records with this stream's values to *path*, one JSON line per record."""
         path = os.fspath(path) if isinstance(path, os.PathLike) else path
         return self._sink("jsonl", {"path": check.text("to_jsonl", "path", path, "a path")}, name)
 
@@ -194,14 +200,16 @@ class Stream(Generic[V]):
     def to_callback(
         self, function: Callable[[dict[str, Any]], object], *, name: str | None = None
     ) -> Self:
-        """Calls *function* with each result record (a dict), in a thread of its own."""
+        """Calls *function* with each result record (a dict), on a dedicated thread."""
         if not callable(function):
-            raise check.wrong("to_callback", "function", function, "a function of one record")
+            raise check.wrong(
+                "to_callback", "function", function, "a function that takes one record"
+            )
         return self._sink("callback", {"function": function}, name)
 
     @check.call_checked
     def to_mqtt(self, url: str, *, topic: str, name: str | None = None) -> Self:
-        """Sends result records, as JSON, to a broker ``mqtt://host:1883`` (or ``mqtts://``)."""
+        """Publishes result records as JSON to the broker at *url* (``mqtt://`` or ``mqtts://``)."""
         _check_url("to_mqtt", url, "mqtt://HOST:PORT or mqtts://HOST:PORT")
         topic = check.text("to_mqtt", "topic", topic, "a topic")
         if "#" in topic or "+" in topic:
@@ -210,7 +218,7 @@ class Stream(Generic[V]):
 
     @check.call_checked
     def to_webhook(self, url: str, *, name: str | None = None) -> Self:
-        """Posts result records, as JSON, to *url* (``http://`` or ``https://``)."""
+        """Posts result records as JSON to *url* (``http://`` or ``https://``)."""
         _check_url("to_webhook", url, "http://HOST/PATH or https://HOST/PATH")
         return self._sink("webhook", {"url": url}, name)
 
@@ -226,19 +234,19 @@ class Stream(Generic[V]):
 
 
 class ClassificationStream(Stream[Classification], gives="classification", what="classifications"):
-    """Carries classifications, one a frame."""
+    """Carries one classification per frame."""
 
     __slots__ = ()
 
 
 class EmbeddingStream(Stream[Embedding], gives="embedding", what="embeddings"):
-    """Carries embeddings, one a frame."""
+    """Carries one embedding per frame."""
 
     __slots__ = ()
 
 
 class MeasurementStream(Stream[Measurement], gives="measurement", what="measurements"):
-    """Carries measurements, one a frame."""
+    """Carries one measurement per frame."""
 
     __slots__ = ()
 
@@ -250,7 +258,7 @@ class RawStream(Stream[RawOutputs], gives="raw", what="raw outputs"):
 
 
 def stream_of(node: GraphNode, selectors: tuple[GraphNode, ...]) -> Stream[Any]:
-    """Returns the kind of stream that carries the values of *node*."""
+    """Wraps *node* in the stream class for its value type."""
     return Stream._of.get(node.gives, Stream)(node, selectors)
 
 
@@ -273,7 +281,7 @@ def _no_such_operator(stream: Stream[Any], name: str) -> GraphError:
             first = _FIRST.get((stream._node.gives, gives))
             if stream._node.custom is not None and stream._node.gives == "value":
                 what = f"values of {stream._node.custom.name}"
-                first = "annotate what it gives, such as -> edge.Detections"
+                first = "annotate its return type, such as -> edge.Detections"
             elif first is None:
                 first = (
                     f"call it on a stream of {gives}"
@@ -291,7 +299,7 @@ def _no_such_operator(stream: Stream[Any], name: str) -> GraphError:
     )
 
 
-# The numbers in each measurement, its most telling first.
+# The numeric fields of each measurement, most significant first.
 _NUMBERS = {
     "count": ("now", "total"),
     "zone_count": ("now", "total"),
@@ -309,16 +317,18 @@ def _window_field(node: GraphNode, field: str | None) -> str | None:
             "window", "field", field, "no field: a classification has one number, its best score"
         )
     known = _NUMBERS.get(node.kind) if node.gives == "measurement" else _columns(node)
-    if known is None:  # an operator of the user's own
+    if known is None:  # a custom operator
         return None if field is None else check.text("window", "field", field)
     if field is None and node.gives == "measurement":
-        text = f"{node.kind} gives several numbers: field= one of {', '.join(known)}"
+        text = f"{node.kind} produces several numbers: field= one of {', '.join(known)}"
         raise mistake("window", text)
     return None if field is None else check.choice("window", "field", field, known)
 
 
 def _columns(node: GraphNode) -> tuple[str, ...] | None:
-    """Returns the fields of detections that a window may read; None if only the user knows them."""
+    """Returns the detection fields that a window can read; None if a custom operator
+    may add more.
+    """
     found = ["count", "score"]
     while node.gives in ("detections", "tracks") and node.role != "inference":
         if node.custom is not None:
@@ -337,7 +347,9 @@ def _check_same_build(operator: str, here: Build, there: Build) -> None:
 
 
 def _check_url(operator: str, url: object, expected: str) -> None:
-    """Raises GraphError, which shows nothing of *url*, unless it is as *expected*."""
+    """Raises GraphError unless *url* has an *expected* scheme. The message omits the URL, which may
+    contain credentials.
+    """
     schemes = tuple(f"{word.partition('//')[0]}//" for word in expected.split(" or "))
     if not isinstance(url, str) or not url.startswith(schemes):
         raise mistake(operator, f"url: expected {expected}")

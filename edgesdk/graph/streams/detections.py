@@ -25,7 +25,7 @@ _ANCHORS = ("bottom", "centre")
 
 
 class DetectionStream(Stream[Detections], gives="detections", what="detections"):
-    """Carries detections: objects found in a frame."""
+    """Carries the objects detected in each frame."""
 
     __slots__ = ()
 
@@ -52,7 +52,7 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
             self, function: Applicable[Detections, W], /, *others: Stream[Any], **params: Any
         ) -> Stream[W]: ...
         def apply(self, function: Any, /, *others: Stream[Any], **params: Any) -> Any:
-            """See :meth:`Stream.apply`; detections from tracks are tracks."""
+            """See :meth:`Stream.apply`. On a track stream, returned detections remain tracks."""
 
     @check.call_checked
     def filter(
@@ -67,9 +67,13 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
     ) -> Self:
         """Keeps the detections that meet every condition.
 
-        zone: a polygon, points (x, y) in [0, 1], that must contain the box's *anchor*, ``bottom``
-        (the middle of its lower edge: feet) or ``centre``. min_size, max_size: (width, height), or
-        a height, in [0, 1] of the frame.
+        Args:
+            classes: The classes to keep (case-insensitive). None keeps all.
+            score: The minimum score.
+            zone: A polygon of points (x, y) in [0, 1] that must contain the box's *anchor*.
+            min_size: The minimum (width, height), or height, in [0, 1] of the frame.
+            max_size: The maximum size, in the same form.
+            anchor: ``bottom`` (the middle of the box's lower edge) or ``centre``.
         """
         params = {
             "classes": check.names("filter", "classes", classes),
@@ -84,18 +88,27 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
 
     @check.call_checked
     def classify(self, model: str, *, top: int = 1, name: str = "class", pad: float = 0.0) -> Self:
-        """Classifies each detection's crop with *model*; the result is column *name*.
+        """Classifies the crop of each detection and adds the result as a column.
 
-        The column holds ``{"label", "label_id", "score"}``, or a list of *top* such where that is
-        above 1. A model with several heads, such as type and colour, gives a column for each, by
-        the head's name. pad: by how much of its width and height the crop is wider on each side.
+        The column holds ``{"label", "label_id", "score"}``, or a list of these if *top* is above 1.
+        A model with several heads, such as type and colour, adds one column per head, named after
+        the head.
+
+        Args:
+            model: A model name, ``sha256:...``, or requirements.
+            top: The number of highest-scoring classes to keep.
+            name: The column name.
+            pad: The margin added to each side of the crop, as a fraction of its width and height.
         """
         best = int(check.number("classify", "top", top, low=1, high=1000, whole=True))
         return self._on_crops("classify", model, {"top": best}, name, pad)
 
     @check.call_checked
     def embed(self, model: str, *, name: str = "embedding", pad: float = 0.0) -> Self:
-        """Computes *model*'s embedding of each detection's crop, as column *name*."""
+        """Computes an embedding of each detection's crop and adds it as the column *name*.
+
+        *pad* is the margin added to each side of the crop, as a fraction of its width and height.
+        """
         return self._on_crops("embed", model, {"top": None}, name, pad)
 
     def _on_crops(
@@ -106,7 +119,8 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
         reference = check.text(kind, "model", model, "a model's name, sha256:..., or requirements")
         whole = camera_of(self._node)
         boxes = self._node
-        while boxes.kind == "attach":  # a further column changes no box: all look at equal crops
+        # Added columns change no box, so skipping them lets equal crops share one inference.
+        while boxes.kind == "attach":
             boxes = boxes.inputs[0]
         crops = self._add(
             kind,
@@ -136,16 +150,21 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
         lost: float | str = "2s",
         confirm: int = 2,
     ) -> TrackStream:
-        """Tracks objects with ByteTrack (Zhang et al., ECCV 2022): an object's detections get one
-        track id.
+        """Assigns a track id to each object with ByteTrack (Zhang et al., ECCV 2022).
 
-        high: score from which a detection is matched first; those from *low* to *high* may only
-        continue a track. start: score from which one begins a track. overlap: least IoU of a match
-        of the first kind. lost: capture time for which an unseen track is remembered, or three
-        frames if that is longer. An object that has stood still for 2 s or more is expected at its
-        place for three times as long as it stood, up to 15 times *lost* and at most 30 s. confirm:
-        frames in a row before a new track counts (those of the first frame count at once). Ids
-        begin at 1 in each stream. Detections without a track are left out.
+        Ids start at 1 in each stream. Detections without a track are removed.
+
+        Args:
+            high: Detections with at least this score are matched first.
+            low: Detections with a score from *low* to *high* can only continue a track.
+            start: The minimum score that starts a track.
+            overlap: The minimum IoU for matching a high-score detection.
+            lost: The capture time for which an undetected track is retained, or three frames if
+                that is longer. An object that was stationary for 2 s or more is retained at its
+                position for three times as long as it stood, up to 15 times *lost* and at most 30
+                s.
+            confirm: The number of consecutive frames that confirm a new track. Tracks in the
+                stream's first frame are confirmed immediately.
         """
         params = {
             "high": check.number("track", "high", high, low=0, high=1),
@@ -171,7 +190,7 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
 
     @check.call_checked
     def count(self) -> MeasurementStream:
-        """Counts tracks: ``now`` in this frame; ``total`` since the start."""
+        """Counts tracks: ``now`` in the current frame, and ``total`` since the start."""
         return self._measure("count", {})
 
     @check.call_checked
@@ -183,17 +202,24 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         anchor: str = "bottom",
         confirm: int = 2,
     ) -> MeasurementStream:
-        """Crossings of *line*, from (x1, y1) to (x2, y2): ``in`` and ``out``.
+        """Counts the tracks that cross a line, as ``in`` and ``out``.
 
-        Seen along the line, ``in`` is from its left to its right; ``out`` back. A track counts once
-        it was beyond the line in *confirm* frames in a row, by *margin* of the frame's height and a
-        twentieth of its own: a box that trembles on the line, or jumps over it, does not count.
-        Below *confirm* + 2 frames per second crossings are missed, and a warning is logged.
+        Viewed along the line from its first point, ``in`` is left to right and ``out`` is right to
+        left. *margin* and *confirm* keep a box that jitters on the line, or briefly jumps over it,
+        from counting. Below *confirm* + 2 frames per second, crossings are missed and a warning is
+        logged.
+
+        Args:
+            line: Two points (x, y) in [0, 1] of the frame.
+            margin: How far beyond the line a track must be, as a fraction of the frame height. A
+                twentieth of the box's height is added.
+            anchor: The point of the box that must cross: ``bottom`` or ``centre``.
+            confirm: The number of consecutive frames in which the track must be beyond the line.
         """
         ends = check.points("line_count", "line", line, least=2, exactly=True)
         frames = check.count("line_count", "confirm", confirm)
         build = self._node.build
-        fps = _sampled_fps(self._selectors) / build.pace  # as written, not as a ladder reduces it
+        fps = _sampled_fps(self._selectors) / build.pace  # the rate as written, before degradation
         if is_too_slow(fps, frames):
             warn_too_slow(f"sample() in application {build.application!r}", round(fps, 3), frames)
         return self._measure(
@@ -210,10 +236,14 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
     def zone_count(
         self, *, polygon: Sequence[Point], anchor: str = "bottom", confirm: int = 2
     ) -> MeasurementStream:
-        """Counts tracks inside *polygon*: ``now`` in this frame; ``total`` since the start.
+        """Counts tracks inside a zone: ``now`` in the current frame, and ``total`` since the start.
 
-        confirm: frames in a row that must show a track inside before it is, and outside before it
-        has left. A box that ends at the frame's border is inside a polygon that ends there.
+        A box that ends at the frame's border is inside a polygon that also ends there.
+
+        Args:
+            polygon: The zone, as points (x, y) in [0, 1] of the frame.
+            anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
+            confirm: The number of consecutive frames that confirm an entry or an exit.
         """
         params = {
             "polygon": check.points("zone_count", "polygon", polygon, least=3),
@@ -230,11 +260,15 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         anchor: str = "bottom",
         confirm: int = 2,
     ) -> MeasurementStream:
-        """Measures how long each track has been in view, or inside *polygon*: seconds of capture
-        time.
+        """Measures how long each track has been in view or in a zone, in seconds of capture time.
 
-        Gives ``tracks`` (a list of ``{"track_id", "seconds"}``), ``now``, ``mean`` and ``max``.
-        confirm: as for :meth:`zone_count`; its time counts from the first of these frames.
+        The measurement has ``tracks`` (a list of ``{"track_id", "seconds"}``), ``now``, ``mean``
+        and ``max``.
+
+        Args:
+            polygon: The zone, as points (x, y) in [0, 1] of the frame. None is the whole frame.
+            anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
+            confirm: As for :meth:`zone_count`. The time counts from the first of these frames.
         """
         corners = None
         if polygon is not None:
@@ -257,15 +291,22 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         name: str = "identity",
         pad: float = 0.0,
     ) -> TrackStream:
-        """Tells who was seen before, on this camera or on another of the application's: column
-        *name* is equal wherever the same person is; null in a track's first moments.
+        """Re-identifies people across the application's cameras.
 
-        embedder: a model that embeds pictures of one person, or an operator of your own that takes
-        frames and tracks and gives a list with a vector for each track. It sees each track a few
-        times. memory: how long embeddings are kept after somebody was seen last, in memory only;
-        who comes later is somebody new. similarity: cosine from which two embeddings are one
-        person's; None: learnt. everywhere: look at every frame for everybody, to compare with. Read
-        what it means for the people in the pictures: docs/identify.md.
+        Adds a column whose value is equal for all tracks of the same person. It is null in a
+        track's first frames. Read docs/identify.md for the privacy implications.
+
+        Args:
+            embedder: A model that embeds the crop of one person, or a stateless custom operator
+                that takes frames and tracks and returns a list with one vector per track. It runs a
+                few times per track.
+            memory: How long embeddings are retained, in memory only, after a person was last seen.
+                A person who returns later gets a new identity.
+            similarity: The minimum cosine similarity of two embeddings of one person. None learns
+                it.
+            everywhere: Embed every frame and compare with every identity, as a baseline.
+            name: The column name.
+            pad: The margin added to each side of the crop, as a fraction of its width and height.
         """
         params = {
             "memory_ns": check.seconds("identify", "memory", memory, high=86400),
@@ -284,7 +325,7 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
             of: dict[str, Any] = {"pad": wider}
         else:
             if custom.stateful:
-                raise check.wrong("identify", "embedder", custom, "an operator without state")
+                raise check.wrong("identify", "embedder", custom, "a stateless operator")
             model, reference = None, custom.name
             of = custom.bind(["frames", "tracks"], {})
         sample = self._add("track_sample", "stateful", "tracks", {**params, "embedder": reference})
@@ -310,17 +351,20 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         over: float | str = "1s",
         name: str = "speed",
     ) -> TrackStream:
-        """Measures each track's speed on the ground, metres a second, as column *name* (null at
-        first).
+        """Measures each track's ground speed in metres per second and adds it as a column.
 
-        scale: metres a pixel; or a homography, 3 rows of 3 numbers, that takes (x, y, 1) in [0, 1]
-        of the frame to metres on the ground (:func:`edgesdk.ground_plane` makes one). over: the
-        capture time over which a speed is taken. The box's lower middle is what moves.
+        The speed is that of the box's bottom centre. It is null in a track's first frames.
+
+        Args:
+            scale: Metres per pixel, or a 3x3 homography that maps (x, y, 1) in [0, 1] of the frame
+                to metres on the ground. :func:`edgesdk.ground_plane` computes one.
+            over: The capture time over which the speed is measured.
+            name: The column name.
         """
         params = {
             "scale": plane_of(scale),
             "over_ns": check.seconds("speed", "over", over),
-            "name": check.text("speed", "name", name, "a column's name"),
+            "name": check.text("speed", "name", name, "a column name"),
         }
         node = self._add("speed", "stateful", "tracks", params)
         return TrackStream(node, self._selectors)
@@ -333,7 +377,9 @@ def _sampled_fps(selectors: Sequence[GraphNode]) -> float:
 
 
 def _column_name(operator: str, name: str) -> str:
-    column = check.text(operator, "name", name, "a column's name")
+    column = check.text(operator, "name", name, "a column name")
     if column in OWN_COLUMNS:
-        raise check.wrong(operator, "name", name, "a name that detections do not use themselves")
+        raise check.wrong(
+            operator, "name", name, "a name that is not a built-in column of detections"
+        )
     return column

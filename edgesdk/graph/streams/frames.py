@@ -1,4 +1,4 @@
-"""Defines streams of frames, and what can be detected in them."""
+"""Defines frame streams: sampling, motion gating, cropping and inference."""
 
 from __future__ import annotations
 
@@ -15,22 +15,23 @@ from edgesdk.graph.regions import MODES, keeps_state
 from edgesdk.graph.streams.base import ClassificationStream, EmbeddingStream, RawStream, Stream
 from edgesdk.graph.streams.detections import DetectionStream, Point
 
-# The lowest score that an inference keeps. A fixed ladder, so that what a detector computes depends
-# on its own application alone, and all thresholds from 0.05 up share one inference.
+# The lowest score that an inference keeps. The steps are fixed so that a detector's output depends
+# on its own application only, and so that all thresholds from 0.05 up share one inference.
 _SCORE_FLOORS = (0.05, 0.01, 0.001, 0.0)
 
 
 class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
-    """Carries frames of one camera, or a part of each."""
+    """Carries the frames of one camera, or a region of each frame."""
 
     __slots__ = ()
 
     @check.call_checked
     def sample(self, *, fps: float) -> Frames:
-        """Keeps the first frame at or after each k/*fps* seconds of capture time.
+        """Limits the stream to *fps* frames per second.
 
-        All frames, if the camera says that it gives no more than *fps*. A time stamp counts as on
-        time if it is early by at most a twentieth of the period. Equal rates pick equal frames.
+        Keeps the first frame at or after each k/*fps* seconds of capture time, so equal rates
+        select the same frames. A timestamp may be early by up to a twentieth of the period. If the
+        camera reports a rate of at most *fps*, every frame is kept.
         """
         rate = check.number("sample", "fps", fps, low=0, high=1000, above=True)
         build = self._node.build
@@ -48,16 +49,21 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
         every: float | str | None = None,
         zone: Sequence[Point] | None = None,
     ) -> Frames:
-        """Passes frames in which something moves, and holds the rest: the motion gate.
+        """Passes frames that contain motion and holds the rest (a motion gate).
 
-        threshold: the share of the frame that a moving object must change, which is twice its
-        size. At the default or below, frames larger than 1024 pixels need no larger object than a
-        768x576 frame does, so that small people pass. hold: how long frames keep passing after the
-        last motion. sensitivity: grey levels (of 255) by which a pixel must differ from half a
-        second ago. adapt: how long an object stands still until it is background. every: pass a
-        frame at least this often, with or without motion. zone: a polygon outside which motion is
-        ignored. The first frame passes. Lighting changes, noise, rain, snow and screens do not
-        count as motion.
+        The first frame always passes. Lighting changes, noise, rain, snow and screens do not count
+        as motion.
+
+        Args:
+            threshold: The fraction of the frame that a moving object must change, which is twice
+                the object's size. At the default or below, frames larger than 1024 pixels need no
+                larger an object than a 768x576 frame does, so that distant people pass.
+            hold: How long frames keep passing after the last motion.
+            sensitivity: The number of grey levels (of 255) by which a pixel must differ from its
+                value half a second earlier.
+            adapt: How long an object must be stationary before it becomes background.
+            every: Pass a frame at least this often, with or without motion.
+            zone: A polygon outside which motion is ignored.
         """
         params = {
             "threshold": check.number("gate", "threshold", threshold, low=0, high=1),
@@ -75,19 +81,21 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
 
     @check.call_checked
     def crop(self, *, box: Sequence[float]) -> Frames:
-        """Keeps only the part within *box*, ``(x1, y1, x2, y2)`` in [0, 1] of the whole frame."""
+        """Crops each frame to *box*: ``(x1, y1, x2, y2)`` in [0, 1] of the whole frame."""
         return self._look("crop", "box", box, check.box("crop", "box", box))
 
     @check.call_checked
     def zone(self, *, polygon: Sequence[Point]) -> Frames:
-        """Keeps what lies within *polygon*, points (x, y) in [0, 1]; the rest is painted grey."""
+        """Masks everything outside *polygon* with grey. Points are (x, y) in [0, 1]."""
         corners = check.points("zone", "polygon", polygon, least=3)
         return self._look("zone", "polygon", polygon, corners)
 
     def _look(self, kind: str, parameter: str, given: object, value: tuple[Any, ...]) -> Frames:
         node = self._add(kind, "value", "frames", {parameter: value})
         if not box_of(node) is not None:
-            raise check.wrong(kind, parameter, given, "a part of what the stream already looks at")
+            raise check.wrong(
+                kind, parameter, given, "a region that overlaps the stream's current region"
+            )
         return Frames(node, self._selectors)
 
     @check.call_checked
@@ -100,17 +108,22 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
         iou: float | None = None,
         regions: str | None = None,
     ) -> DetectionStream:
-        """Detects objects with *model*: a name, ``sha256:...``, or ``"detect, has class person"``.
+        """Detects objects in each frame.
 
-        classes: the classes to keep, in any letter case; None keeps all. score: the lowest score
-        to keep. iou: the overlap threshold of non-maximum suppression; None is the model card's.
-        Classes and score are filters after the inference, so applications with other thresholds
-        share it.
+        *classes* and *score* are applied after inference, so applications with different thresholds
+        share one inference.
 
-        regions: None or ``"frame"`` scales the whole frame to the model's input, which loses
-        small objects in large frames. ``"tiles"`` covers the frame with overlapping tiles.
-        ``"motion"`` crops around motion. ``"auto"`` crops around motion and recent detections and
-        slowly sweeps the whole frame, so it also finds stationary objects.
+        Args:
+            model: A model name, ``sha256:...``, or requirements such as ``"detect, has class
+                person"``.
+            classes: The classes to keep (case-insensitive). None keeps all.
+            score: The minimum score.
+            iou: The IoU threshold for non-maximum suppression. None uses the model card's.
+            regions: Where the model runs. None or ``"frame"`` scales the whole frame to the model's
+                input, which loses small objects in large frames. ``"tiles"`` covers the frame with
+                overlapping tiles. ``"motion"`` crops around motion. ``"auto"`` crops around motion
+                and recent detections and slowly sweeps the whole frame, so it also finds stationary
+                objects.
         """
         threshold = check.number("detect", "score", score, low=0, high=1)
         wanted = check.names("detect", "classes", classes)
@@ -141,7 +154,7 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
 
     @check.call_checked
     def classify(self, model: str, *, top: int = 1) -> ClassificationStream:
-        """Classifies the frame with *model*: its *top* best classes."""
+        """Classifies each frame with *model* and keeps the *top* highest-scoring classes."""
         best = int(check.number("classify", "top", top, low=1, high=1000, whole=True))
         found = self._infer("classify", "classification", model, {})
         node = self._add("top", "value", "classification", {"top": best}, inputs=(found,))
@@ -149,7 +162,7 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
 
     @check.call_checked
     def embed(self, model: str) -> EmbeddingStream:
-        """Computes *model*'s embedding of the frame."""
+        """Computes an embedding of each frame with *model*."""
         return EmbeddingStream(self._infer("embed", "embedding", model, {}), self._selectors)
 
     @check.call_checked
@@ -159,11 +172,11 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
 
 
 class Camera(Frames):
-    """Carries all frames of one camera: the argument of an application's function."""
+    """Carries all frames of one camera. An application's function receives it as its argument."""
 
     __slots__ = ()
 
     @property
     def name(self) -> str:
-        """Returns the camera's name in ``--camera NAME=URI``."""
+        """Returns the camera's name, as in ``--camera NAME=URI``."""
         return self._node.build.camera

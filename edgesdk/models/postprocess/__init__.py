@@ -1,1 +1,1 @@
-"""Decodes a model's output tensors to boxes, labels and vectors, one module a family of models."""
+"""Decodes a model's output tensors to boxes, labels and vectors, one module per model family."""

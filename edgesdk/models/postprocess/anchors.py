@@ -1,4 +1,4 @@
-"""Decodes encodings against anchors: single-shot detectors (Liu et al., SSD, ECCV 2016)."""
+"""Decodes anchor-relative boxes of single-shot detectors (Liu et al., SSD, ECCV 2016)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def load_anchors(card: ModelCard, kind: SsdAnchors, size: tuple[int, int]) -> ND
             raise ValueError(f"expected a file of {MAX_ANCHOR_FILE >> 20} MiB at most")
         rows = np.loadtxt(path, np.float32, delimiter="," if path.suffix == ".csv" else None)
         if rows.ndim != 2 or rows.shape[1] != 4 or not np.isfinite(rows).all():
-            raise ValueError("expected 4 numbers a line")
+            raise ValueError("expected 4 numbers per line")
     except (OSError, ValueError) as e:
         raise CardError(f"{card.path}: decode.anchors_file: {kind.anchors_file!r}: {e}") from None
     return np.ascontiguousarray(rows[:, [1, 0, 3, 2]])

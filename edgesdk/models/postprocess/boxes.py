@@ -1,4 +1,4 @@
-"""Holds the boxes that a detector found in one image, and suppresses those that overlap."""
+"""Holds the boxes detected in one image, and implements non-maximum suppression (NMS)."""
 
 from __future__ import annotations
 

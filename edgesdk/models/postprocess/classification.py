@@ -1,4 +1,4 @@
-"""Scores of a whole image as its best classes, and vectors as embeddings."""
+"""Decodes whole-image outputs: scores to the top classes, and vectors to embeddings."""
 
 from __future__ import annotations
 

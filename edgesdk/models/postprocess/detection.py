@@ -263,7 +263,7 @@ class Detector:
             lies = tall < wide or (tall == wide and isinstance(self._kind, YoloV8))
         rows = rows.T if lies else rows
         if rows.shape[1] - extra <= 4:
-            wanted = f"at least {fixed + 1} numbers a box"
+            wanted = f"at least {fixed + 1} numbers per box"
             raise self._misfit("predictions", roles["predictions"].shape, wanted)
         return rows
 

@@ -1,8 +1,8 @@
-"""Finds out which output tensor plays which role for a kind of decoding.
+"""Assigns output tensors to a decoder's roles.
 
-Outputs are bound by the names on the card. A role that the card leaves out is told by the file, or
-inferred from shape and dtype, once, at load, and reported; never from the order, in which builds of
-one model differ.
+Outputs are bound by the names in the card. A role that the card omits is taken from the file or
+inferred from shape and dtype, once at load time, and is logged. The output order is never used,
+because it differs between builds of one model.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
         lost = []  # or the runtime does not know the shape yet
     if lost:
         raise CardError(
-            f"{card.path}: cannot tell which output is {' and '.join(lost)}; name it under "
+            f"{card.path}: cannot determine which output is {' and '.join(lost)}; name it under "
             f"[outputs]. {variant.file} has {_listing(tensors)}"
         )
     bound = {**names, **inferred}

@@ -1,4 +1,4 @@
-"""Decodes outputs that a detector gives for each stride, against the cells of its grid."""
+"""Decodes a detector's per-stride outputs relative to the cells of its grid."""
 
 from __future__ import annotations
 

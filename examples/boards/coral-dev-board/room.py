@@ -1,4 +1,4 @@
-"""Says how many people are in a room, once a second."""
+"""Counts the people in a room, once per second."""
 
 import edgesdk as edge
 

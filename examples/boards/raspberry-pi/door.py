@@ -1,4 +1,4 @@
-"""Counts who comes in and who goes out at a door."""
+"""Counts people entering and leaving through a door."""
 
 import edgesdk as edge
 

@@ -1,4 +1,4 @@
-"""Says how long people stand in the queue of a checkout."""
+"""Measures how long people wait in a checkout queue."""
 
 import edgesdk as edge
 
