@@ -150,7 +150,7 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
             delegate = used.module.load_delegate(LIBRARY, given)
     except (ValueError, OSError):  # libedgetpu gives no reason
         raise DeviceUnavailable(
-            f"cannot open the Edge TPU {name}: another process is using it, this user lacks "
+            f"the Edge TPU {name} does not open: another process is using it, this user lacks "
             "permission, or its port supplies too little power",
             backend="coral",
             device=name,

@@ -159,7 +159,7 @@ class Video:
         assert self._connection is not None
         data = msgspec.msgpack.encode(ScriptAnswer(ended, self._fields))
         self._fields = {}
-        with contextlib.suppress(OSError):  # the node has gone: there is no frame either
+        with contextlib.suppress(OSError):  # the node has exited, so there are no more frames
             self._connection.sendall(LENGTH.pack(len(data)) + data)
 
     def _receive(self, size: int) -> bytearray | None:

@@ -121,7 +121,7 @@ def module_attribute(module: str, name: str) -> Any:
 
 
 def attribute(name: str) -> Any:
-    """Returns a read-only property for ``Class.old`` that gives the value of its replacement."""
+    """Returns a read-only property for ``Class.old`` that returns the value of its replacement."""
     replacement = attrgetter(DEPRECATED[name].partition(".")[2])
 
     def read(self: object) -> Any:

@@ -42,7 +42,7 @@ _BYTES = {"b": 1} | {
     for power, prefix in enumerate("kmgt", 1)
     for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024), ("", 1024))
 }
-# A comma before exactly three digits may separate thousands, so it is no decimal comma.
+# A comma before exactly three digits may separate thousands, so it is not a decimal comma.
 _NUMBER = r"[0-9]{1,12}(?:\.[0-9]{1,9}|,(?![0-9]{3}(?![0-9]))[0-9]{1,9})?"
 _TERM = re.compile(rf"({_NUMBER}) ?([^\W\d_]+)(?:,? (?:and )?(?=[0-9]))?")
 
@@ -106,7 +106,7 @@ def parse_size(text: str) -> int:
 
 
 def format_size(size: int) -> str:
-    """Formats bytes for people: ``"1.5 GB"``."""
+    """Formats bytes for display: ``"1.5 GB"``."""
     for unit in ("TB", "GB", "MB", "kB"):
         if size >= _BYTES[unit.lower()]:
             return f"{size / _BYTES[unit.lower()]:.1f} {unit}"
@@ -222,7 +222,7 @@ def format_time(utc_ns: int) -> str:
 
 
 class _Ambiguous(Exception):
-    """Says which readings a text has, and how to write each."""
+    """Lists the possible readings of an ambiguous time, and how to write each."""
 
 
 def _date(parts: dict[str, str | None], today: date) -> date:

@@ -369,9 +369,9 @@ class _CacheInvalid(BackendError):
 if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name: str) -> object:
-        if name == "__path__":  # asked by each ``from edgesdk.errors import``
+        if name == "__path__":  # requested by each ``from edgesdk.errors import``
             raise AttributeError(name)
-        from edgesdk import deprecated  # late, since every command's start would pay for it
+        from edgesdk import deprecated  # imported late, to keep every command's start fast
 
         if name != "CacheInvalid":
             return deprecated.module_attribute(__name__, name)

@@ -11,12 +11,12 @@ from pathlib import Path
 def write_atomically(
     file: Path, data: bytes, *, mode: int = 0o666, durable: bool = False, replace: bool = True
 ) -> None:
-    """Writes *file*, in a folder that is made for it: whoever reads it sees all of *data*, or what
-    was there before, and so does who comes after a killed process.
+    """Writes *data* to *file* atomically, creating its folder if needed.
 
-    mode: who may read it, less the umask. durable: it outlives a power cut. Without *replace* a
-    file that is there stays, also if two processes write at once: raises FileExistsError. Raises
-    OSError.
+    Readers see either the old or the complete new content, even if the process is killed. *mode* is
+    the permission mode, before the umask. With *durable*, the file survives a power failure.
+    Without *replace*, an existing file is kept and FileExistsError is raised, also if two processes
+    write at once. Raises OSError.
     """
     file.parent.mkdir(parents=True, exist_ok=True)
     beside = file.with_name(f".{file.name}.{os.getpid()}.{threading.get_native_id()}")
@@ -36,7 +36,7 @@ def write_atomically(
         beside.unlink(missing_ok=True)
     if durable:
         folder = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        with suppress(OSError):  # some file systems cannot
+        with suppress(OSError):  # unsupported on some file systems
             os.fsync(folder)
         os.close(folder)
 

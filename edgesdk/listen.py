@@ -26,10 +26,10 @@ _FORM = re.compile(r"(?:\[(?P<v6>[^\]\s]+)\]|(?P<host>[^\s:/\[\]]*)):(?P<port>\d
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Returns host and port of *text*; port 0 asks for any free one.
+    """Returns the host and port of *text*; port 0 selects a free port.
 
-    ``localhost`` is 127.0.0.1, whatever the host's own tables say. Raises UsageError for what is
-    no address, and for one that others can reach: these pages ask nobody who they are.
+    ``localhost`` always means 127.0.0.1. Raises UsageError for an invalid or non-loopback address,
+    because the web UI has no authentication.
     """
     host, port = _taken_apart(text, LISTEN_FORM)
     if host == "localhost":
@@ -47,9 +47,9 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 
 def parse_member_listen(text: str) -> tuple[str, int]:
-    """Returns host and port of *text*, which the cluster's certificates guard: any numeric address.
+    """Returns the host and port of *text* for the cluster port, which is protected by mutual TLS.
 
-    IPv4 only. Raises UsageError.
+    Any numeric IPv4 address is allowed. Raises UsageError.
     """
     host, port = _taken_apart(text, MEMBER_LISTEN_FORM)
     if host == "localhost":
@@ -64,7 +64,7 @@ def free_port(count: int = 1) -> int:
     """Returns the first of *count* free ports in a row, for a process that will listen on
     127.0.0.1.
 
-    None of those that the system gives to connections, which could take it before the process does.
+    It avoids the ephemeral range, where an outgoing connection could take the port first.
     """
     end = 0
     with contextlib.suppress(OSError, ValueError):

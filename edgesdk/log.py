@@ -14,14 +14,14 @@ from edgesdk.redaction import redact
 
 
 class RedactingFormatter(logging.Formatter):
-    """Passes whatever a record says, of edgesdk or of a library, through ``redact``."""
+    """Redacts every log record, from edgesdk or from a library."""
 
     def format(self, record: logging.LogRecord) -> str:
         return redact(super().format(record))
 
 
 def log_to_stderr(*, verbose: bool) -> None:
-    """Warnings, and what edgesdk does where *verbose*; called again it replaces what it set up."""
+    """Logs warnings, and progress if *verbose*. A second call replaces the earlier set-up."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(RedactingFormatter("%(levelname).1s %(name)s: %(message)s"))
     handler.set_name("edgesdk")
@@ -33,12 +33,13 @@ def log_to_stderr(*, verbose: bool) -> None:
 
 
 def log_for_owners() -> None:
-    """Logs from now on what the owner of a video recorder wants to know: which boxes come and go,
-    what fails, and when; without the names of modules."""
+    """Switches to a log for NVR owners: nodes joining and leaving, and failures, with timestamps
+    and without module names.
+    """
     logging.getLogger("edgesdk").setLevel(logging.WARNING)
     for name in ("edgesdk.integrations", "edgesdk.cluster.member", "edgesdk.cluster.model_sync"):
         logging.getLogger(name).setLevel(logging.INFO)
-    # Which model was taken for a description is of interest to who wrote the description.
+    # The model chosen for a requirement matters only to the application's author.
     logging.getLogger("edgesdk.models.registry").setLevel(logging.ERROR)
     for handler in logging.getLogger().handlers:
         if handler.get_name() == "edgesdk":
@@ -58,8 +59,10 @@ class _Heard:
 
 
 class ThrottledLogger:
-    """Warnings with a traceback: of each *what* the first three, then one in 30 s, which says how
-    many there were between. Thread-safe."""
+    """Logs warnings with a traceback, rate-limited per message. Thread-safe.
+
+    The first three are logged, then one every 30 s with the number of suppressed ones.
+    """
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
@@ -67,7 +70,7 @@ class ThrottledLogger:
         self._heard: dict[str, _Heard] = {}
 
     def warn(self, what: str, error: BaseException, now_ns: int) -> None:
-        """Logs *what* went wrong, for *error*, at *now_ns* (CLOCK_MONOTONIC)."""
+        """Logs the message *what* with *error*, at *now_ns* (CLOCK_MONOTONIC)."""
         with self._lock:
             if len(self._heard) >= _MOST and what not in self._heard:
                 del self._heard[next(iter(self._heard))]

@@ -272,7 +272,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     sinks: dict[str, SinkStats] = {}
     emulated: EmulatedTimes | None = None
     placed: Placed = Placed()
-    devices_lost: dict[str, str] = {}  # why, the last time; some are back
+    devices_lost: dict[str, str] = {}  # the last failure's reason; some devices have recovered
 
 
 class DemoHalf(msgspec.Struct, frozen=True, kw_only=True):
@@ -416,7 +416,7 @@ def is_picture(value: object) -> bool:
     """
     if not isinstance(value, dict) or value.get("type") != "picture":
         return False
-    return isinstance(value.get("jpeg"), bytes)  # a script may call anything a picture
+    return isinstance(value.get("jpeg"), bytes)  # a script may label any value as a picture
 
 
 def record_id(record: ResultRecord | Mapping[str, Any]) -> str:

@@ -17,10 +17,10 @@ from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 HIDDEN = "***"
 
-# A password may hold what a URI does not allow raw (`@`, `/`, `#`): the user information then ends
-# at the last `@` of the word. A colon or an `@` (of an address of e-mail that is the user name)
-# before the first slash says that there may be a password;
-# what follows it and is no port is one, even if it has a blank or a quotation mark in it.
+# A password may contain characters that a URI does not allow unescaped (`@`, `/`, `#`); the user
+# information then ends at the last `@` of the word. A colon, or an `@` (in a user name that is an
+# e-mail address), before the first slash indicates a possible password. Whatever follows it is
+# treated as one unless it is a port, even if it contains a space or a quotation mark.
 _USER_INFO = re.compile(
     r"(?P<scheme>\b[a-z][a-z0-9+.-]*(?:[:;]?//|:/))"
     r"(?:[^\s/?#@]*[:@][^\s\"'<>]*@"
@@ -29,7 +29,7 @@ _USER_INFO = re.compile(
     r"(?=[^\s@])",
     re.IGNORECASE,
 )
-# Without credentials, or with such that end at the only `@`.
+# No credentials, or credentials that end at the only `@`.
 _PLAIN_URL = re.compile(r"[^@]*$|[^/@]*//[^/?#@\[\]]*@[^@]*$")
 _ONE_URL = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 _NO_CLEAR_END = (
@@ -59,10 +59,10 @@ _SCHEME_TOKEN = re.compile(r"(?P<key>\b(?:basic|bearer)\s+)[A-Za-z0-9+/=_.~-]{8,
 
 _PATH_TOKEN = re.compile(
     r"(?<!/)/(?=[^/?#]*[0-9])(?=[^/?#]*[A-Za-z])[A-Za-z0-9_~-]{16,}(?=[/?#]|$)"
-    # Those of Home Assistant, Discord and Telegram, however short or plain.
+    # Path tokens of Home Assistant, Discord and Telegram, however short or plain.
     r"|(?:(?<=[^/]/webhook)|(?<=[^/]/webhooks))/[^?#]+|(?<!/)/bot\d+:[^/?#]+"
 )
-# Where cameras want them in the path: /0/admin:secret/main, and the one word that opens a stream.
+# Credentials in a camera's path, as in /0/admin:secret/main, or a single token that opens a stream.
 _PATH_LOGIN = re.compile(r"(?<=/)[^/:@]+:[^/@]+(?=/)")
 _STREAM_KEY = re.compile(r"(?<=/)(?=[^/]*[0-9])(?=[^/]*[a-z])(?=[^/]*[A-Z])[A-Za-z0-9]{16,}(?=/|$)")
 
@@ -74,14 +74,14 @@ _PROPERTY_VALUE = re.compile(
 
 
 def split_url(url: str) -> SplitResult:
-    """Takes *url* apart; no piece of its user name or password can pass for another part.
+    """Splits *url* so that no part of its credentials can be mistaken for another component.
 
-    A '#', '/' or '?' that stands raw in a password ends, to the letter, the host: what is before
-    it would be shown, and called. Such a URL is refused. Pure, thread-safe.
+    An unescaped '#', '/' or '?' in a password would formally end the host, so the text before it
+    would be logged and contacted. Such a URL is rejected. Pure and thread-safe.
 
     Raises:
-        ValueError: no host, an impossible port, or credentials whose end cannot be told. The
-            message says what to write instead, and holds nothing of *url*.
+        ValueError: The host is missing, the port is invalid, or the end of the credentials is
+            ambiguous. The message explains the fix and contains no part of *url*.
     """
     try:
         parts = urlsplit(url)
@@ -116,7 +116,7 @@ def redact(text: str, secrets: Iterable[str] = ()) -> str:
     knows to be one, see :func:`credentials`). Idempotent, pure, thread-safe, never raises.
     """
     for secret in sorted({s for s in secrets if s not in HIDDEN}, key=len, reverse=True):
-        # A short one where it stands alone: a user called "me" shall not blank out half of every
+        # Redact a short secret only as a whole word, or a user called "me" would mangle every
         # message.
         alone = re.escape(secret) if len(secret) > 3 else rf"(?<!\w){re.escape(secret)}(?!\w)"
         text = re.sub(alone, HIDDEN, text)
@@ -137,7 +137,7 @@ def _hide_user(url: str) -> str:
     scheme, mark, rest = url.partition("://")
     if "@" not in url:
         return url
-    if not mark:  # a path, or a login whose scheme was mistyped or left out
+    if not mark:  # a path, or credentials after a mistyped or missing scheme
         before, _, place = url.rpartition("@")
         return f"{HIDDEN}@{place}" if ":" in before else url
     try:
@@ -146,7 +146,7 @@ def _hide_user(url: str) -> str:
         return f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
     user, at, place = parts.netloc.rpartition("@")
     shown = url.replace(f"{user}@{place}", f"{HIDDEN}@{place}", 1) if at else url
-    # A parser leaves tabs and line ends out, so that what it found may not be there.
+    # The parser strips tabs and line ends, so its result may not occur in the text.
     return shown if shown != url or not at else f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
 
 

@@ -26,7 +26,7 @@ DOCUMENTS = {
     "model-card": "edgesdk.models.card_schema:CardDocument",
     "config": "edgesdk.config:Config",
 }
-"""The documents by name: those edgesdk writes, and last those it reads."""
+"""The documents by name: first those that edgesdk writes, then those it reads."""
 
 _READ = ("model-card", "config")
 _WITH_OUTPUTS = ("result", "run")
@@ -129,10 +129,10 @@ _BOUNDS = {"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
 
 
 def _make_portable(part: Any) -> None:
-    """Docstrings without markup, and regular expressions as JSON Schema has them (ECMA-262).
+    """Removes markup from descriptions, and converts regular expressions to ECMA-262.
 
-    Whole bounds are integers: which of Meta(ge=0) and Meta(ge=0.0) a type gets, being equal and so
-    one in typing's cache, depends on what was imported first.
+    Whole-number bounds become integers. Meta(ge=0) and Meta(ge=0.0) are equal in typing's cache, so
+    the type would otherwise depend on import order.
     """
     if isinstance(part, dict):
         for bound in _BOUNDS & part.keys():

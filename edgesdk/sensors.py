@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-_ABSENT = -100_000  # thousandths of a degree; what sensors say that are switched off is below it
+_ABSENT = -100_000  # millidegrees; disabled sensors report less than this
 
 
 def temperatures(root: Path = Path("/")) -> dict[str, float]:
@@ -42,7 +42,7 @@ def _rails(root: Path) -> Iterator[tuple[str, float]]:
 
 
 def _number(path: Path) -> int | None:
-    with suppress(OSError, ValueError):  # some give an error while their chip sleeps
+    with suppress(OSError, ValueError):  # some return an error while their device is suspended
         return int(path.read_text())
     return None
 

@@ -27,8 +27,8 @@ __all__ = [
     "plain",
 ]
 
-JsonValue = Any  # what the json module can write
-# What each detection has in a record; no attribute may be called so.
+JsonValue = Any  # the largest integer that the json module can write
+# The built-in keys of a detection in a record, which attributes must not use.
 OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
 
 

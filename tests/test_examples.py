@@ -121,7 +121,7 @@ def test_embedding_into_a_program(street_video: Path, tmp_path: Path) -> None:
         timeout=PATIENCE,
         check=True,
     )
-    assert "frames looked at" in done.stdout
+    assert "frames processed" in done.stdout
     assert "Traceback" not in done.stderr
 
 

@@ -290,7 +290,7 @@ def _make(
     return Application(function, name=called, place=place, **options)
 
 
-# Of which text a module was made: files are read again while an agent runs.
+# The source text of each loaded module, because an agent reloads changed files.
 _TEXT = "__edgesdk_text__"
 
 
@@ -311,7 +311,7 @@ def load_application(address: str) -> Application[Any]:
         raise GraphError(f"{address!r}: expected FILE.py:NAME, such as people.py:people")
     is_file = where.endswith(".py") or os.sep in where
     if is_file and (name == "script" or (not name and _is_script(where))):
-        # By its name: what runs processes is above the graph, which is pure.
+        # Imported by name: the graph layer is pure and must not depend on code that runs processes.
         made = importlib.import_module("edgesdk.scripts.application").application(where)
         assert isinstance(made, Application)
         return made
@@ -351,7 +351,7 @@ def _is_script(file: str) -> bool:
         with open(file, "rb") as text:
             tree = ast.parse(text.read())
     except (OSError, SyntaxError, ValueError, RecursionError):
-        return False  # what is wrong is told where it is run
+        return False  # the error is reported when the file is run
     found = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -386,7 +386,7 @@ def _run_file(file: str) -> ModuleType:
     _look_first_in(os.path.dirname(path))
     vars(module)[_TEXT] = text
     sys.modules[name] = module
-    linecache.checkcache(path)  # ids are made of the source: of this one, not of an earlier one
+    linecache.checkcache(path)  # ids hash the source, so a cached earlier version must not be used
     try:
         spec.loader.exec_module(module)
     except BaseException as error:

@@ -299,7 +299,7 @@ class _Adding:
     def _check_classes(self, node: GraphNode) -> None:
         wanted = node.params["classes"]
         source = node.inputs[0]
-        # Only a user's operator can give detections other classes than it was given.
+        # Only a custom operator can change the classes of detections.
         while source.custom is None and source.inputs[0].gives in ("detections", "tracks"):
             source = source.inputs[0]
         if wanted is None or source.kind != "detect":

@@ -118,7 +118,8 @@ class Operator(Generic[V, W]):
         found: dict[str, Any] = {}
         for name, annotation in self._step.__annotations__.items():
             one = SimpleNamespace(__annotations__={name: annotation})
-            # One by one: a name that exists for the type checker only must not hide the others.
+            # Resolve one by one: a name that exists only for the type checker must not hide the
+            # others.
             with contextlib.suppress(Exception):
                 found |= typing.get_type_hints(one, self._step.__globals__)
         return found

@@ -28,16 +28,17 @@ from edgesdk.values import Detections
 log = logging.getLogger(__name__)
 
 JITTER = 0.3
-"""By this share the time between frames may differ from that at which a ladder was measured."""
+"""The fraction by which the frame interval may differ from the one at which a ladder
+was measured.
+"""
 
 
 class MeasuredRung(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a way to do an inference, as it was measured on one camera.
+    """Describes one degradation level of an inference, as measured on one camera.
 
-    *model*: the card's name. *frames*: the share of the frames that it looks at; the others have
-    the result of the one before. *accuracy*: the share that it finds of what the best way finds (F1
-    at an overlap of half). *work_ms*: the time of this machine for a frame, those included that it
-    leaves out.
+    *model* is the card's name. *frames* is the fraction of frames processed; the others repeat the
+    previous result. *accuracy* is the F1 score against the best rung, at an IoU of 0.5. *work_ms*
+    is this machine's mean time per frame, including skipped frames.
     """
 
     model: str
@@ -47,9 +48,10 @@ class MeasuredRung(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Sums up what a camera sees: the share of each class, how high things are (logarithm of their
-    share of the picture: mean and deviation), how they grow from top to bottom, which tells the
-    camera's angle, and how light it is, 0 to 1."""
+    """Summarises a camera's scene: class frequencies, object height (mean and deviation of the
+    logarithm of its fraction of the frame), how height grows from top to bottom (which indicates
+    the camera angle), and brightness from 0 to 1.
+    """
 
     labels: dict[str, float]
     size: float
@@ -58,7 +60,9 @@ class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
     light: float
 
     def unlike(self, other: SceneSummary) -> float:
-        """Returns how much they differ; 1 is a lot: other classes, or things half as large."""
+        """Returns the distance between two scenes. 1 is large: different classes, or objects half
+        the size.
+        """
         mine, theirs = ({n.casefold(): s for n, s in one.labels.items()} for one in (self, other))
         labels = sum(abs(mine.get(n, 0) - theirs.get(n, 0)) for n in mine | theirs) / 2
         size = abs(self.size - other.size) + abs(self.sizes - other.sizes)
@@ -67,10 +71,15 @@ class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Ladder(msgspec.Struct, frozen=True, kw_only=True):
-    """Lists the ways to do an inference on one camera, the best first, measured on *pictures* in
-    which the best one found *things*. learnt_from: the camera whose ladder it was, where these
-    pictures only confirmed it. interval_ns: from one of them to the next. head: the digest of the
-    score head that the best one had."""
+    """Lists the rungs of an inference on one camera, most accurate first.
+
+    Attributes:
+        pictures: The number of frames measured.
+        things: The number of objects that the best rung detected in them.
+        learnt_from: The camera that the ladder came from, if these frames only confirmed it.
+        interval_ns: The interval between the measured frames.
+        head: The digest of the best rung's score head.
+    """
 
     rungs: tuple[MeasuredRung, ...]
     pictures: int
@@ -112,10 +121,10 @@ def add_ladders(
     ladders: Mapping[tuple[str, str], Ladder],
     resolve: Callable[[str], Card],
 ) -> ExecutionPlan:
-    """Returns *plan* with the rungs that its applications can live with.
+    """Returns *plan* with the rungs that its applications accept.
 
-    ladders: by camera and operator id. An operator that several applications share is as exact as
-    the one that wants most; an application with several ladders shares its loss among them.
+    *ladders* is keyed by camera and operator id. A shared operator meets the strictest
+    application's accuracy. An application with several ladders splits its allowed loss among them.
     """
     found = [p for p in plan.operators if (p.camera, p.id) in ladders and p.role == "inference"]
     operators = list(plan.operators)
@@ -154,19 +163,21 @@ def add_ladders(
 
 
 BURST = 4
-"""So many frames in a row tell what it costs to look at one in so many."""
+"""The number of consecutive frames used to measure the effect of frame skipping."""
 
 Others = Callable[[str, "Sequence[str] | None"], Sequence[str]]
-"""Returns the names of models that could do the work of another, given its reference and the
-classes that are wanted."""
+"""Returns the names of models that could replace another, given its reference and the required
+classes.
+"""
 
 
 def comparison(application: Application[Any], others: Others, one_in: int = 1) -> Application[Any]:
-    """Returns an application that does what *application* detects in whole frames in several ways.
+    """Returns an application that runs the whole-frame detections of *application* with several
+    models.
 
-    It looks at the same frames, or at one in *one_in*, and has no sinks. Its outputs are named
-    ``N/MODEL``, where N counts the detections; those of the application's own model, which come
-    first, end with the slash.
+    It processes the same frames, or one in *one_in*, and has no sinks. Its outputs are named
+    ``N/MODEL``, where N numbers the detectors. The outputs of the original model come first and are
+    named ``N/``.
     """
 
     def compare(camera: Camera) -> dict[str, Stream[Any]]:
@@ -207,7 +218,7 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
 
 
 def _detections(streams: Sequence[Any]) -> list[tuple[GraphNode, tuple[GraphNode, ...]]]:
-    """Returns what is kept of each detection in whole frames, and the selectors before it."""
+    """Returns the filtered output of each whole-frame detector, with its selectors."""
     found: dict[int, tuple[GraphNode, tuple[GraphNode, ...]]] = {}
     for stream in streams:
         waiting: list[GraphNode] = [stream._node]

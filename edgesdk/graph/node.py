@@ -22,7 +22,7 @@ class DeclaredSink:
     params: Mapping[str, Any]
     node: GraphNode
     selectors: tuple[GraphNode, ...]
-    name: str | None  # as the user said, if at all
+    name: str | None  # the name that the user gave, if any
     place: Place
 
 
@@ -35,8 +35,8 @@ class Build:
     place: Place
     sinks: list[DeclaredSink] = field(default_factory=list)
     entered: list[str] = field(default_factory=list)  # applications whose functions are running
-    pace: float = 1.0  # what each sample's rate is multiplied by
-    rates: list[float] = field(default_factory=list)  # of the samples, as they were written
+    pace: float = 1.0  # the factor applied to each sample's rate
+    rates: list[float] = field(default_factory=list)  # the sample rates as written
 
     def __str__(self) -> str:
         return f"application {self.application!r} on camera {self.camera!r}"
@@ -44,11 +44,12 @@ class Build:
 
 @dataclass(frozen=True, eq=False)
 class GraphNode:
-    """Describes one operator as the user wrote it: compared by identity, merged by id when
-    compiled.
+    """Describes one operator as the user wrote it. Nodes compare by identity, and are merged by id
+    during compilation.
 
-    inputs: the nodes whose values it takes. selectors: those that must pass before it runs; kept
-    only by roles whose own id they enter (selector, stateful). gives: the name of its value's type.
+    *inputs* are the nodes whose values it takes. *selectors* must pass before it runs; only
+    selectors and stateful operators keep them, because they are part of their ids. *gives* names
+    its value type.
     """
 
     kind: str
@@ -61,14 +62,14 @@ class GraphNode:
     params: Mapping[str, Any] = field(default_factory=dict)
     model: str | None = None
     custom: Operator[Any, Any] | None = None
-    written: str = ""  # what the user wrote, where that is not the kind
+    written: str = ""  # the method that the user called, if it differs from the kind
 
 
 Box = tuple[float, float, float, float]
 
 
 def box_of(node: GraphNode) -> Box | None:
-    """Returns the part of the frame that *node* looks at, in [0, 1]; None if nothing is left."""
+    """Returns the part of the frame that *node* covers, in [0, 1]; None if nothing is left."""
     x1, y1, x2, y2 = 0.0, 0.0, 1.0, 1.0
     while node.inputs:
         if node.kind == "crop":
@@ -84,7 +85,7 @@ def box_of(node: GraphNode) -> Box | None:
 
 
 def camera_of(node: GraphNode) -> GraphNode:
-    """Returns the camera's own node, from which *node* is made."""
+    """Returns the source node from which *node* derives."""
     waiting = [node]
     while waiting:
         node = waiting.pop()

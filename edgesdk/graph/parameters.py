@@ -28,7 +28,7 @@ def _shown(value: object) -> str:
 
 
 def is_number(value: object) -> TypeGuard[float]:
-    """Returns whether it is a real number, numpy's included, and no bool."""
+    """Returns whether it is a real number, numpy's included, and not a bool."""
     return isinstance(value, numbers.Real) and not isinstance(value, bool)
 
 
@@ -103,7 +103,9 @@ def choice(operator: str, parameter: str, value: object, known: Sequence[str]) -
 
 
 def names(operator: str, parameter: str, value: object) -> tuple[str, ...] | None:
-    """Returns class names, sorted and once each; a text is one name; None, for all, stays None."""
+    """Returns class names, sorted and unique. A string is one name; None (all classes)
+    stays None.
+    """
     if value is None:
         return None
     given: list[object] = (

@@ -44,7 +44,7 @@ class Place:
 
     @classmethod
     def of_traceback(cls, traceback: TracebackType | None, file: str) -> Place | None:
-        """Returns the innermost line of *file* in *traceback*: where a user's code went wrong."""
+        """Returns the innermost line of *file* in *traceback*: where the user's code failed."""
         found = None
         while traceback is not None:
             if traceback.tb_frame.f_code.co_filename == file:
@@ -54,12 +54,12 @@ class Place:
 
 
 def mistake(operator: str, text: str, place: Place | None = None) -> GraphError:
-    """Makes a GraphError that says where, which operator, and what: ``people.py:9: track: ...``."""
+    """Builds a GraphError with the location, operator and message: ``people.py:9: track: ...``."""
     return GraphError(f"{place or Place.of_caller()}: {operator}: {text}")
 
 
 def said_by(error: BaseException) -> str:
-    """Describes what a user's code raised on one line: ``ValueError: no such door``."""
+    """Formats an exception from user code on one line: ``ValueError: no such door``."""
     return f"{type(error).__name__}: {(str(error) or 'no message').splitlines()[0]}"
 
 

@@ -82,13 +82,13 @@ def _target(params: Mapping[str, Any]) -> str:
 
 
 def _words(p: PlannedOperator) -> str:
-    """Formats parameters as they were written, without those left open."""
+    """Formats parameters as they were written, omitting unset ones."""
     said = []
     for key, value in p.params.items():
         if value is None or (key == "anchor" and p.params.get("zone", 0) is None):
             continue
         if key == "score" and p.role == "inference":
-            continue  # the least that any application may want; what was written filters behind it
+            continue  # the inference's score floor; the user's threshold is a later filter
         if key == "nanoseconds":
             said.append(f"seconds={value / 1e9:g}")
         elif key.endswith("_ns"):
@@ -113,7 +113,7 @@ def _title(p: PlannedOperator) -> str:
 
 
 def as_text(plan: ExecutionPlan) -> str:
-    """Draws one tree a camera: an operator stands below the last of what it needs."""
+    """Draws one tree per camera, with each operator below its last dependency."""
     lines = []
     for (name, camera), outputs in plan.outputs.items():
         app = plan.applications[name]

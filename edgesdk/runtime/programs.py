@@ -102,7 +102,7 @@ def unpack_program(data: bytes, folder: Path) -> None:
                     while part := packed.read(min(1 << 20, left + 1)):
                         left -= len(part)
                         if left < 0:
-                            raise ProgramError(f"the program is larger than {_MAX_BYTES >> 20} MB")
+                            raise ProgramError(f"the program has more than {_MAX_BYTES >> 20} MB")
                         out.write(part)
         beside.replace(folder)
     except (zipfile.BadZipFile, NotImplementedError, RuntimeError, EOFError, ValueError) as error:

@@ -1,21 +1,21 @@
-# edgesdk beside Frigate: both see the folder /socket, nothing of it goes over a network.
+# edgesdk beside Frigate: they share the folder /socket, so no traffic between them uses the network.
 #   RENDER=$(getent group render | cut -d: -f3) docker compose -f examples/container/compose.yaml up
-# `docker compose logs edgesdk` then has the joining line for other boxes, and
-# `docker compose exec edgesdk edgesdk invite` another one.
+# `docker compose logs edgesdk` shows the join command for other nodes, and
+# `docker compose exec edgesdk edgesdk invite` prints a new one.
 services:
   edgesdk:
     build:
       context: ../..
       dockerfile: examples/container/Containerfile
     restart: unless-stopped
-    # Other boxes join over the LAN, by TLS with the pool's certificates. Of the rest only this
-    # machine hears: the page is http://127.0.0.1:7480
+    # Other nodes join over the LAN with mutual TLS. All other ports listen on loopback only.
+    # The web UI is http://127.0.0.1:7480
     network_mode: host
     volumes:
       - edgesdk:/data
       - socket:/socket
-    devices:  # delete this where there is no /dev/dri: the container does not start without
-      - /dev/dri  # Intel and AMD graphics; other accelerators: their device files
+    devices:  # remove this if the host has no /dev/dri, or the container will not start
+      - /dev/dri  # Intel and AMD GPUs; add the device files of other accelerators
     group_add:
       - ${RENDER:-0}  # the group that may use them
     cap_drop: [ALL]
@@ -25,7 +25,7 @@ services:
     image: ${FRIGATE_IMAGE:?the image that the installation page of Frigate names}
     depends_on: [edgesdk]
     restart: unless-stopped
-    shm_size: 256mb  # Frigate's frames; its documentation says how much for your cameras
+    shm_size: 256mb  # Frigate's frames; see its documentation for the size
     volumes:
       - socket:/socket
       - ./config:/config  # in config.yml: endpoint: "ipc:///socket/zmq_detector"

@@ -1,10 +1,10 @@
-/* A camera's firmware app: publishes NV12 frames in a ring, and hears from the agent what was seen.
+/* A camera's firmware app: publishes NV12 frames in a ring, and reads the agent's results.
  *
  *   camera NAME [-d /dev/video0] [-s 640x480] [-r FPS] [-n FRAMES]
  *
- * Without a device it draws a bright square that wanders over grey. The frame is drawn, or read
- * from the driver's buffer, straight into the ring's slot: from there to the agent's model nobody
- * copies it. Results come back in the same loop, in ring NAME.results. Either side may be stopped,
+ * Without a device it draws a bright square moving over grey. The frame is drawn, or read
+ * from the driver's buffer, directly into the ring's slot, and reaches the agent without a
+ * copy. Results come back in the same loop, in ring NAME.results. Either side may be stopped,
  * killed or upgraded while the other runs.
  */
 #include "capture.h"
@@ -42,7 +42,7 @@ static int fail(const char *what, int error)
     return 1;
 }
 
-/* Prints what the agent said since the last call; opens the ring of results when there is one. */
+/* Prints the results since the last call. Opens the results ring once it exists. */
 static void hear(edge_results_reader **results, const char *name)
 {
     edge_result said[8];
@@ -61,7 +61,7 @@ static void hear(edge_results_reader **results, const char *name)
         }
         printf("\n");
     }
-    if (n < 0) { /* the agent ended or was replaced: look for the next one */
+    if (n < 0) { /* the agent exited or was replaced: reopen on the next call */
         edge_results_reader_close(*results);
         *results = NULL;
     }
@@ -112,7 +112,7 @@ int main(int argc, char **argv)
     while (!stopped && frames > 0) {
         edge_frame frame;
         error = edge_ring_begin(ring, bytes, &frame);
-        if (error == -EAGAIN) /* readers are just taking every free slot */
+        if (error == -EAGAIN) /* readers momentarily hold every free slot */
             continue;
         if (error < 0)
             break;
@@ -141,7 +141,7 @@ int main(int argc, char **argv)
     hear(&results, name);
     edge_results_reader_close(results);
     edge_ring_end(ring);
-    edge_ring_writer_close(ring, 0); /* the next camera app, an upgrade say, continues the ring */
+    edge_ring_writer_close(ring, 0); /* the next process (e.g. an upgrade) continues the ring */
     capture_close(&capture);
     return error < 0 ? fail(name, error) : 0;
 }

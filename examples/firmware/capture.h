@@ -1,4 +1,4 @@
-/* Where the frames come from: a V4L2 device, or a drawn scene. All sizes in pixels and bytes. */
+/* The frame source: a V4L2 device or a synthetic scene. All sizes in pixels and bytes. */
 #ifndef CAPTURE_H
 #define CAPTURE_H
 
@@ -20,7 +20,7 @@ struct capture {
  * change the size: read it back from `capture`. */
 int capture_open(struct capture *capture, const char *path, unsigned width, unsigned height);
 
-/* Puts the next frame, NV12 of capture->stride bytes a row, at `to`. Waits for the driver. 0 or
+/* Writes the next NV12 frame (capture->stride bytes per row) to `to`. Blocks. Returns 0 or
  * -errno (-EAGAIN: none within a second). */
 int capture_frame(struct capture *capture, void *to);
 

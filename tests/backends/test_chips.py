@@ -58,7 +58,7 @@ def test_a_hef_runs_where_its_chip_is_and_is_refused_with_the_reason_elsewhere(
     with pytest.raises(ModelUnsupported, match=r"103.hef is compiled for Hailo-10H, .* Hailo-8L"):
         open_session(backend, model, second.name)
     path.write_bytes(b"\x01HEF")
-    with pytest.raises(ModelInvalid, match="no HEF"):
+    with pytest.raises(ModelInvalid, match="not a HEF file"):
         open_session(backend, ModelFile.of(path), first.name)
 
 
@@ -95,7 +95,7 @@ def test_a_driver_of_another_release_is_named(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(backend, "ask", lambda _: {"HailoRT": "4.23.0", "driver": "4.20.0"})
     probe = backend.probe()
     assert (probe.available, probe.reason) == (False, "version")
-    assert "HailoRT is 4.23.0, its driver 4.20.0" in probe.detail
+    assert "HailoRT is version 4.23.0, but its driver is 4.20.0" in probe.detail
 
 
 def test_an_rknn_file_runs_on_each_core_of_its_chip_alone(boards: Path, tmp_path: Path) -> None:
@@ -109,10 +109,10 @@ def test_an_rknn_file_runs_on_each_core_of_its_chip_alone(boards: Path, tmp_path
     inputs = samples(session.describe().inputs, 1)[0]
     assert session.infer(inputs)["0"].shape == (1, 10)
     boards.write_text("error")
-    with pytest.raises(InferFailed, match="its log says why"):
+    with pytest.raises(InferFailed, match="see its log"):
         session.infer(inputs)
     boards.write_text("abort")
-    with pytest.raises(WorkerCrashed, match="npu:2 was ended by SIGABRT"):
+    with pytest.raises(WorkerCrashed, match="npu:2 was terminated by SIGABRT"):
         session.infer(inputs)
     session.unload()
     boards.unlink()
@@ -126,5 +126,5 @@ def test_without_a_chip_there_is_no_device(monkeypatch: pytest.MonkeyPatch, tmp_
     for backend in (hailo.Hailo(), rknn.Rknn()):
         assert backend.probe().available
         assert backend.devices() == []
-        with pytest.raises(DeviceUnavailable, match="it has none"):
+        with pytest.raises(DeviceUnavailable, match="available: none"):
             backend.require("0")

@@ -99,7 +99,7 @@ def test_what_a_stick_does_to_its_process_is_told_and_a_new_session_works(
     with pytest.raises(InferFailed, match="told to fail"):
         session.infer(inputs)
     stick.fails("abort")
-    with pytest.raises(WorkerCrashed, match="usb:0 was ended by SIGABRT") as crashed:
+    with pytest.raises(WorkerCrashed, match="usb:0 was terminated by SIGABRT") as crashed:
         session.infer(inputs)
     assert "HandleQueuedBulkIn" in crashed.value.detail
     session.unload()
@@ -107,7 +107,7 @@ def test_what_a_stick_does_to_its_process_is_told_and_a_new_session_works(
     session = stick.open()
     monkeypatch.setattr(session, "_seconds", 0.3)
     stick.fails("hang")
-    with pytest.raises(DeviceLost, match="did not answer within"):
+    with pytest.raises(DeviceLost, match="did not respond within"):
         session.infer(inputs)
     session.unload()
     stick.fails("")
@@ -126,11 +126,13 @@ def test_a_missing_stick_and_a_file_for_the_cpu_are_refused_with_the_reason(
     stick.fails("gone")
     stick.backend = coral.Coral()
     assert stick.backend.devices() == []
-    assert stick.backend.probe().detail == "no Edge TPU is seen"
+    assert stick.backend.probe().detail == "no Edge TPU was found"
     with pytest.raises(DeviceUnavailable, match="it has none"):
         stick.open("usb:0")
     monkeypatch.setattr(coral, "backend", lambda: stick.backend)
-    with pytest.raises(BackendUnavailable, match="is compiled for an Edge TPU, and none works"):
+    with pytest.raises(
+        BackendUnavailable, match="is compiled for an Edge TPU, and none is available"
+    ):
         write_draft(stick.models.cnn)
 
 
@@ -151,4 +153,4 @@ def test_a_file_for_the_stick_and_its_twin_have_one_card_though_the_stick_is_bus
 
 
 def _busy(*_: object) -> Session:
-    raise DeviceUnavailable("another process has it", backend="coral")
+    raise DeviceUnavailable("another process is using it", backend="coral")

@@ -144,7 +144,7 @@ def test_only_allowed_backends_are_imported_in_the_order_given(install, monkeypa
     refused = named("forbidden").probe()
     assert (refused.available, refused.reason) == (False, "permission")
     assert "EDGESDK_BACKENDS" in refused.detail
-    assert "no installed package brings it" in named("absent").probe().detail
+    assert "no installed package provides it" in named("absent").probe().detail
     with pytest.raises(BackendUnavailable, match="EDGESDK_BACKENDS"):
         get_backend("forbidden")
 

@@ -75,7 +75,9 @@ def test_a_provider_that_runs_no_operator_of_the_model_is_refused(
     # The processor's own provider stands in for a plugin's: what it runs is said to be CPU's.
     monkeypatch.setattr(backend, "_plugins", {"Chip": ort.get_ep_devices()[0]})
     assert "Chip" in [device.name for device in backend.devices()]
-    with pytest.raises(DeviceUnavailable, match=r"runs nothing of .* on Chip, all of it on CPU"):
+    with pytest.raises(
+        DeviceUnavailable, match=r"runs no part of .* on Chip; all of it runs on CPU"
+    ):
         open_session(backend, ModelFile.of(path), "Chip")
 
 

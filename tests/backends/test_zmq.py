@@ -30,13 +30,13 @@ def test_a_server_that_misbehaves_costs_one_inference_and_no_later_one_gets_its_
     session = open_session(backends_zmq.backend(), known.file(known.cnn))
     (inputs,) = samples(session.describe().inputs, 1)
     server.fault = "silent"
-    with pytest.raises(DeviceLost, match="did not answer within"):
+    with pytest.raises(DeviceLost, match="did not respond within"):
         session.infer(inputs)
     server.fault = "ill-formed"
     with pytest.raises(InferFailed, match="7 bytes instead of 20 rows"):
         session.infer(inputs)
     for server.fault in ("nonsense", "no class", "corners swapped"):
-        with pytest.raises(InferFailed, match="rows that are no boxes"):
+        with pytest.raises(InferFailed, match="rows that are not valid boxes"):
             session.infer(inputs)
     server.fault = ""
     assert session.infer(inputs)["count"] == 1
@@ -60,5 +60,5 @@ def test_a_model_that_the_protocol_has_no_word_for_is_refused(
 ) -> None:
     known = models(tmp_path)
     model = ModelFile.of(known.cnn, **{**CARD, "decode": "classify"})
-    with pytest.raises(ModelUnsupported, match="no word for models of kind 'classify'"):
+    with pytest.raises(ModelUnsupported, match="not support models of kind 'classify'"):
         open_session(backends_zmq.backend(), model)

@@ -165,8 +165,8 @@ def test_the_example_in_the_contract_is_valid():
         (
             "[web]\nlisten = '0.0.0.0:80'",
             'node.toml:2: web.listen = "0.0.0.0:80": expected a loopback address and a port, '
-            'such as "127.0.0.1:8080" or "[::1]:8080"; this page asks for no password, so '
-            "only this machine may open it (from another one, use ssh -L)",
+            'such as "127.0.0.1:8080" or "[::1]:8080"; the web UI has no password, so '
+            "it listens on loopback only (for remote access, use ssh -L)",
         ),
         (
             "[cluster]\nbundle = 'b'\nlisten = '0.0.0.0'",

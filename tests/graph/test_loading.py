@@ -52,7 +52,7 @@ def test_a_file_may_import_its_neighbours(write: Write) -> None:
 
 
 def test_no_such_file(write: Write, tmp_path: Path) -> None:
-    assert message("nowhere.py:people") == f"nowhere.py: no such file (looked in {tmp_path})"
+    assert message("nowhere.py:people") == f"nowhere.py: no such file (searched in {tmp_path})"
 
 
 def test_no_such_module(write: Write) -> None:

@@ -19,7 +19,7 @@ MISTAKES = {
     ),
     "camera.sample()": "sample: needs fps=; it takes fps",
     "camera.gate(0.1)": (
-        "gate(0.1): parameters are given by name; "
+        "gate(0.1): pass parameters by name; "
         "it takes threshold, hold, sensitivity, adapt, every, zone"
     ),
     # values
@@ -36,7 +36,7 @@ MISTAKES = {
         "x1 < x2 and y1 < y2"
     ),
     "camera.crop(box=(0, 0, .2, 1)).crop(box=(.5, 0, 1, 1))": (
-        "crop(box=(0.5, 0, 1, 1)): expected a part of what the stream already looks at"
+        "crop(box=(0.5, 0, 1, 1)): expected a region that overlaps the stream's current region"
     ),
     "camera.zone(polygon=[(0, 0), (1, 1)])": (
         "zone(polygon=[(0, 0), (1, 1)]): expected 3 or more points (x, y) in [0, 1] of the frame, "
@@ -56,11 +56,11 @@ MISTAKES = {
         "speed(scale=-1): expected a number above 0"
     ),
     "camera.detect('people').track().speed(scale=[[1, 0, 0], [0, 1, 0], [0, 0, 0]])": (
-        "speed(scale=[[1, 0, 0], [0, 1, 0], [0, 0, 0]]): expected metres a pixel (a number above "
+        "speed(scale=[[1, 0, 0], [0, 1, 0], [0, 0, 0]]): expected metres per pixel (a number above "
         "0), or 3 rows of 3 numbers (an invertible homography)"
     ),
     "camera.detect('people').track().count().window(seconds=5)": (
-        "window: count gives several numbers: field= one of now, total"
+        "window: count produces several numbers: field= one of now, total"
     ),
     "camera.detect('people').track().count().window(seconds=5, field='totl')": (
         "window(field='totl'): expected one of now, total; did you mean 'total'?"
@@ -109,7 +109,7 @@ MISTAKES = {
         "for: a stream has no values while the graph is built; loop inside an operator"
     ),
     "setattr(camera, 'rate', 1)": (
-        "rate = ...: a stream cannot be changed: every operator gives a new one"
+        "rate = ...: a stream is immutable: every operator returns a new stream"
     ),
     # models
     "camera.detect('people', classes=['person', 'persn'])": (
@@ -120,7 +120,7 @@ MISTAKES = {
         "filter(classes=['dog']): model 'people' has no class 'dog'; it has person, bicycle"
     ),
     "camera.classify('people')": (
-        "classify: model 'people' is made to detect, not to classify"
+        "classify: model 'people' has the task detect, but this operator needs the task classify"
     ),
     "camera.detect('poeple')": "detect: no model is called 'poeple'",
     # exceptions of the user's own
@@ -157,7 +157,7 @@ RETURNED = {
     "3": "main: returns 3; expected a stream, or a dict of named streams",
     "{}": "main: returns {}; expected a stream, or a dict of named streams",
     "{'a': None}": "main: output 'a': expected a stream, got None",
-    "{1: camera}": "main: output name 1: expected a string that is not empty",
+    "{1: camera}": "main: output name 1: expected a non-empty string",
     "{'a': camera.gate()}": (
         "main: output 'a': is a stream of frames, which cannot be a result; "
         "add an operator such as .detect(MODEL)"
@@ -267,7 +267,7 @@ def test_a_stream_of_another_camera_cannot_be_used(compiled: Callable[..., Execu
 
     compiled((first, "door"))
     with pytest.raises(GraphError, match=r"output 'output': a stream of application 'first' on "
-                       r"camera 'door', made at .*test_mistakes.py:\d+, cannot be used in "
+                       r"camera 'door', created at .*test_mistakes.py:\d+, cannot be used in "
                        r"application 'first' on camera 'yard'"):  # fmt: skip
         compiled((first, "yard"))
 

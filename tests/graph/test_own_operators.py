@@ -131,16 +131,16 @@ MISTAKES = {
     ),
     "a stream as a parameter": (
         lambda camera: camera.detect("people").apply(left_of, share=camera),
-        r"left_of: share= is given a stream; give streams without a name, in order",
+        r"left_of: share= received a stream; pass streams as positional arguments",
     ),
     "no announcement of what it gives": (
         lambda camera: camera.detect("people").apply(seen).track(),
-        r"track: needs detections, and this is a stream of values of seen; annotate what it gives, "
-        r"such as -> edge.Detections",
+        r"track: needs detections, and this is a stream of values of seen; annotate its return "
+        r"type, such as -> edge.Detections",
     ),
     "no stream": (
         lambda camera: camera.detect("people").apply(how_many, 3),
-        r"how_many: expected a stream, not 3; parameters are given by name",
+        r"how_many: expected a stream, not 3; pass parameters by name",
     ),
 }
 
@@ -207,7 +207,9 @@ def test_the_frames_information_comes_after_the_values(compiled) -> None:
     def when(info: FrameInfo, rows: Detections) -> Detections:
         return rows
 
-    with pytest.raises(edge.GraphError, match="when: write the parameter 'info' after the streams"):
+    with pytest.raises(
+        edge.GraphError, match="when: declare the parameter 'info' after the stream parameters"
+    ):
         plan_of(compiled, lambda camera: camera.detect("people").apply(when))
 
 

@@ -38,8 +38,8 @@ def test_the_text_shows_each_operator_and_marks_what_is_shared(plan: ExecutionPl
     text = re.sub(r"[0-9a-f]{8}  ", "", re.sub(r"  after .*?  ", "  ", as_text(plan)))
     shown = [line for line in text.splitlines() if line]
     assert shown == [
-        "people on door: deadline 500ms, weight 1, gives tracks, people (app.py:6)",
-        "doorway on door: deadline 1s, weight 1, gives output (app.py:12)",
+        "people on door: deadline 500ms, weight 1, outputs tracks, people (app.py:6)",
+        "doorway on door: deadline 1s, weight 1, outputs output (app.py:12)",
         "camera door",
         "├─ detect people  SHARED by doorway, people",
         "│  ├─ filter (classes=(person), score=0.5)  people",

@@ -95,7 +95,7 @@ def test_where_few_pictures_show_too_little_a_missing_ladder_is_still_looked_for
 ) -> None:
     @contextmanager
     def nothing_is_seen(compared: object) -> Iterator[Node]:
-        raise UsageError("only 3 things were found")
+        raise UsageError("only 3 objects were detected")
         yield
 
     @edge.app

@@ -160,7 +160,7 @@ def test_values_that_a_hung_disk_loses_are_counted_and_logged(
             writer.keep_gate("door", "gate", info, True)
         writer.close(0.01)
     assert writer.lost >= 12
-    assert "model outputs were not stored" in caplog.text
+    assert "model outputs could not be stored" in caplog.text
 
 
 def test_a_file_that_is_deleted_while_it_is_written_is_followed_by_another(tmp_path: Path) -> None:

@@ -316,7 +316,7 @@ def test_a_model_that_no_kind_decodes_is_raw_and_says_so(
     (decode,) = [part for part in draft.doubtful if part.startswith("[decode]")]
     assert "'a' [1, 7, 9]" in decode
     assert 'task = "raw"' in decode
-    assert "operator of your own" in decode
+    assert "your program or operator" in decode
     assert load_card(path).task == "raw"
     with pytest.raises(CardError, match="has a card already"):
         write_draft(model)

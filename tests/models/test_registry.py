@@ -82,7 +82,7 @@ def test_an_added_card_stays_known(add: Callable[..., ModelRegistry], tmp_path: 
         again.resolve("mine")
     with pytest.raises(ModelNotFound, match="no model 'mine' was added"):
         again.remove("mine")
-    with pytest.raises(ModelNotFound, match="comes with edgesdk"):
+    with pytest.raises(ModelNotFound, match="is built into edgesdk"):
         again.remove("person-ssdlite")
 
 
@@ -144,9 +144,9 @@ def test_requirements_choose_the_best_and_say_so_once(
         assert one.resolve("detect, has class person").name == "c-good-and-fast"
     (said,) = caplog.messages
     assert "9 models meet 'detect, has class person'." in said
-    assert "The best is used: c-good-and-fast (quality 0.45, 5.0 ms)." in said
+    assert "Using the best: c-good-and-fast (quality 0.45, 5.0 ms)." in said
     assert "b-good (quality 0.45, 40.0 ms), a-poor (quality 0.2, 40.0 ms)" in said
-    assert "yolox-s (quality 0.405, to be pulled)" in said
+    assert "yolox-s (quality 0.405, not downloaded)" in said
 
 
 def test_an_added_card_hides_the_catalogues(add: Callable[..., ModelRegistry]) -> None:
@@ -162,11 +162,11 @@ def test_what_is_not_found_is_answered_with_what_there_is(
         with pytest.raises(ModelNotFound, match="did you mean 'person-ssdlite'") as caught:
             registry.resolve(mistyped)
         assert len(str(caught.value)) < 100
-    with pytest.raises(ModelNotFound, match="there are mine, person-ssdlite"):
+    with pytest.raises(ModelNotFound, match="available: mine, person-ssdlite"):
         registry.resolve("quite another")
     with pytest.raises(ModelNotFound, match="none has a class 'persn'; did you mean 'person'"):
         registry.resolve("detect, has class persn")
-    with pytest.raises(ModelNotFound, match="to detect there are: mine"):
+    with pytest.raises(ModelNotFound, match="models for detect: mine"):
         registry.resolve("detect, licence proprietary")
 
 

@@ -99,7 +99,7 @@ def test_a_picture_of_another_form_is_refused(write_card: Callable[..., Any]) ->
     )
     (small,) = made.shrink([(FRAME, "BGR", None)])
     for image in (small.image[1:], small.image[..., :1], small.image.astype(np.int8)):
-        with pytest.raises(InputMismatch, match="for an input"):
+        with pytest.raises(InputMismatch, match="does not fit an input"):
             made.encode([ResizedImage(image, small.geometry)])
         with pytest.raises(InputMismatch):
             made.check(image)

@@ -170,7 +170,7 @@ def test_a_chip_that_is_away_or_whose_driver_fails_leaves_the_others_their_verdi
     register_backend(chip)
     chip.fault = "gone"
     away, real = verify(make_card(backends=("chip", "onnxruntime")))
-    assert (away.outcome, away.detail) == ("unavailable", "no device of it is here")
+    assert (away.outcome, away.detail) == ("unavailable", "none of its devices is available")
     assert real.outcome == "runs"
 
     def fails() -> list[Device]:

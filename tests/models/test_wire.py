@@ -99,14 +99,14 @@ def test_what_has_no_form_is_refused_at_the_origin() -> None:
     ):
         with pytest.raises(WireError):
             pack_values([value])
-    with pytest.raises(WireError, match="too many"):
+    with pytest.raises(WireError, match="exceed the limit"):
         pack_values([Embedding(np.zeros(1, np.float32))] * (MAX_PICTURES + 1))
-    with pytest.raises(WireError, match="too many"):
+    with pytest.raises(WireError, match="exceed the limit"):
         pack_values([Embedding(np.zeros(5 << 20, np.float32))])
 
 
 def test_an_answer_of_another_number_of_values_is_refused() -> None:
-    with pytest.raises(WireError, match="2 values to 1 pictures"):
+    with pytest.raises(WireError, match="2 values for 1 images"):
         unpack_values(pack_values([detections(1), detections(1)]), expected=1)
 
 
@@ -134,7 +134,7 @@ def test_an_answer_that_does_not_fit_together_is_refused(said) -> None:
 
 
 def test_an_answer_that_is_too_large_is_refused_before_it_is_read() -> None:
-    with pytest.raises(WireError, match="at most 10"):
+    with pytest.raises(WireError, match="the limit is 10"):
         unpack_values(b"\0" * 11, expected=1, limit=10)
 
 
@@ -195,5 +195,5 @@ def test_an_option_that_is_no_number_or_unknown_is_refused() -> None:
 def test_pictures_made_for_another_input_are_refused() -> None:
     packed = pack_reading([Geometry(640, 480, 0.0, 0.0, 2.0, 2.0)], (), 7)
     assert unpack_reading(packed, 7) == unpack_reading(packed)
-    with pytest.raises(WireError, match="another input"):
+    with pytest.raises(WireError, match="a different input"):
         unpack_reading(packed, 8)

@@ -180,7 +180,7 @@ def test_an_object_is_of_the_kind_that_is_said(tree: Any) -> None:
 def test_depth_and_size_are_bounded_before_anything_is_made_of_them() -> None:
     with pytest.raises(WireError):
         unpack_tree(b"\x92\xa1l" * 1000 + b"\x01", ())
-    with pytest.raises(WireError, match="at most"):
+    with pytest.raises(WireError, match="the limit is"):
         unpack_tree(b"\xc0" * (MAX_TREE_BYTES + 1), ())
     said = [["p", b"\xc0" * (MAX_TREE_BYTES + 1)]]
     with pytest.raises(WireError):

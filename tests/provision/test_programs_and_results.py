@@ -203,7 +203,7 @@ def test_what_does_not_fit_is_counted(tmp_path: Path) -> None:
 
 def test_a_node_whose_owner_did_not_allow_it_takes_no_program(program: str) -> None:
     def ask(address: tuple[str, int], verb: str, body: Any) -> Any:
-        raise PeerError("box: this node takes no programs", cause="refused")
+        raise PeerError("box: this node does not accept programs", cause="refused")
 
     told: list[str] = []
     sender = ProgramSender(ask, told.append)

@@ -57,7 +57,7 @@ def test_an_application_of_both_runs_on_the_cameras_of_both() -> None:
 @pytest.mark.parametrize(
     ("document", "said"),
     [
-        (given({"a": "synthetic:?seed=9"}, {}), "another source"),
+        (given({"a": "synthetic:?seed=9"}, {}), "a different source"),
         (given({}, {"people": ["a"]}, "other.py:people"), "x.py:people"),
         (given({}, {"cars": ["nowhere"]}), "nowhere"),
         (given({"c": f"rtsp://me:{SECRET}@h/x?edge.timeout=never"}, {}), "camera c"),

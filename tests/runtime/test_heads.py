@@ -172,7 +172,7 @@ def test_the_past_is_answered_by_what_heads_have_said(folder: Path, tmp_path: Pa
     ("line", "says"),
     [
         ('backbone = "nowhere"', "there is no model 'nowhere'"),
-        ('backbone = "helmet.toml"', "and so on"),
+        ('backbone = "helmet.toml"', "has a backbone itself"),
         ("", "neither NHWC nor NCHW"),
     ],
 )

@@ -181,7 +181,7 @@ def test_output_that_json_cannot_say_fails_its_frame_with_the_reason(
     assert found[0]["outputs"]["odd"].keys() == {"n"}
     assert "output 'odd' is a object, which has no JSON form" in found[1]["reason"]
     for one in (found[3], found[5]):
-        assert "a Measurement, and what it holds has no JSON form" in one["reason"]
+        assert "a Measurement, and its content has no JSON form" in one["reason"]
     assert summary.applications["careless"].cameras["cam"].frames.failed == 3
 
 
@@ -324,7 +324,7 @@ def test_what_cannot_be_run_is_said_before_anything_starts(cards: Any, tmp_path:
     def picky(camera: edge.Camera) -> dict[str, object]:
         return {"found": camera.detect(cards.cells)}
 
-    with pytest.raises(UsageError, match=r"wants cameras yard-\*; there are cam"):
+    with pytest.raises(UsageError, match=r"requires cameras yard-\*; configured cameras: cam"):
         Node([picky], {"cam": SCENE.format(frames=1)})
 
     @edge.app

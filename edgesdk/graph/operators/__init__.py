@@ -39,7 +39,7 @@ _CLASSES = {
     "zone_count": "count:ZoneCount",
 }
 
-# Raise an operator's version when its results change: it is part of the ids. 1 where none is said.
+# Increase an operator's version when its results change: it is part of the ids. The default is 1.
 _VERSIONS = {
     "count": 2,
     "dwell": 3,
@@ -54,9 +54,9 @@ _VERSIONS = {
 
 
 def version_of(kind: str, params: Mapping[str, Any]) -> int:
-    """Gives the version of the operator *kind* with these parameters."""
+    """Returns the version of the operator *kind* with these parameters."""
     if kind == "filter" and params["zone"] is not None:
-        return 2  # the frame's border is inside; other filters do what they did
+        return 2  # the frame's border counts as inside; filters without a zone are unchanged
     return _VERSIONS.get(kind, 1)
 
 

@@ -23,19 +23,19 @@ from edgesdk.values import Detections
 Rows = NDArray[np.intp]
 Floats = NDArray[np.float64]
 
-_LOW_OVERLAP = 0.2  # least IoU of a match with a detection of low score
-_FRAMES = 30e-9  # of the video the paper's constants are for, in a nanosecond
-_MARGIN = 0.5  # by which boxes are wider when matched to what is left
-_SAME_PLACE = 0.6  # least IoU of a match with a detection of another class
-# Frames' time for which a track is remembered however slow the camera: it may be missed twice, and
-# the frames may tremble.
+_LOW_OVERLAP = 0.2  # minimum IoU of a match with a low-score detection
+_FRAMES = 30e-9  # frames per nanosecond of the video that the paper's constants are for
+_MARGIN = 0.5  # the box margin for the last matching pass
+_SAME_PLACE = 0.6  # minimum IoU of a match with a detection of another class
+# The minimum track retention in frame intervals, for slow cameras: two misses plus timestamp
+# jitter.
 _FRAMES_LOST = 3.5
-_RETURNED = 0.5  # least IoU of a stationary object's place with the detection that continues it
+_RETURNED = 0.5  # minimum IoU of a stationary object's place with the detection that continues it
 # An imported track is stationary if it is slower than this, in box heights per second, after this
 # many matches.
 _STILL, _STILL_HITS = 0.15, 10
 _CARRIED = 256  # tracks that move to another node with their stream
-_LARGEST = 1e9  # of a filter's numbers: beyond it the next ones may be none
+_LARGEST = 1e9  # the bound on a filter's numbers; beyond it, the next step may overflow
 
 _POSITION = 1 / 20  # standard deviations, in heights of the box
 _VELOCITY = 1 / 160
@@ -45,8 +45,11 @@ _Numbers = Annotated[list[float], msgspec.Meta(min_length=20, max_length=20)]
 
 
 class _TrackState(StateV1, frozen=True):
-    """tracks: id (0: not confirmed), hits, label, time of the last match, whether it was not seen
-    last time, and its filter's 20 numbers. seen_ns: time of the last frame."""
+    """Holds the exported tracker state.
+
+    Each of *tracks* is: id (0 if unconfirmed), hits, label, time of the last match, whether it was
+    missed in the last frame, and its filter's 20 numbers. *seen_ns* is the time of the last frame.
+    """
 
     last_id: NonNegative
     frames: NonNegative
@@ -58,26 +61,29 @@ class _TrackState(StateV1, frozen=True):
 
 
 class ByteTrack:
-    """Implements ByteTrack: Zhang et al., "Multi-Object Tracking by Associating Every Detection
-    Box", ECCV 2022; its Algorithm 1, with the Kalman filter and the score-weighted overlap of its
-    code.
+    """Implements ByteTrack (Zhang et al., "Multi-Object Tracking by Associating Every Detection
+    Box", ECCV 2022): Algorithm 1, with the Kalman filter and score-weighted IoU of its code.
 
-    First the detections of high score are matched to all tracks, those lost included, by overlap
-    times score; then those of low score to the tracks that are left, by overlap. What is left of
-    both is matched once more with wider boxes (Yang et al., "Hard to Track Objects with Irregular
-    Motions and Similar Appearances? Make It Easier by Buffering the Matching Space", WACV 2023),
-    since at 5 frames a second people walk out of their boxes; for the same reason motion is
-    predicted over capture time, up to a second. Matches are within one class, but for a detection
-    that lies where a track of another class is missing: a van is now a car and now a truck.
-    Against ByteTrack's code: low scores may find a lost track again, and two tracks that overlap
-    are not made one, which measured better where people cross (tests/graph/tracking); a track is
-    lost for a span of capture time, not a number of frames, since frames may be held or dropped,
-    but not before it was missed three times in a row; ids are given when a track is confirmed, so
-    that they count tracks; after a source came back no track continues, but after the stream moved
-    from another node they do. Rows keep their order, and a row's box is the detector's.
+    High-score detections are matched first to all tracks, including lost ones, by IoU times score.
+    Low-score detections are then matched to the remaining tracks by IoU. The rest is matched once
+    more with enlarged boxes (Yang et al., "Hard to Track Objects with Irregular Motions and Similar
+    Appearances? Make It Easier by Buffering the Matching Space", WACV 2023), because at 5 FPS
+    people move out of their boxes between frames. For the same reason, motion is predicted over
+    capture time, up to a second. Matches are within one class, except for a detection at the
+    position of a missing track of another class: a van alternates between car and truck.
 
-    A stationary track outlives *lost_ns* (see :class:`RestingPlaces`). It is then dormant: only a
-    detection of its class, at its place, that no other track has taken continues it.
+    Differences from ByteTrack's code:
+
+    - Low-score detections may recover a lost track, and overlapping tracks are not merged. Both
+      measured better where people cross (tests/graph/tracking).
+    - A track expires after a span of capture time rather than a number of frames, since frames may
+      be held or dropped, but not before three consecutive misses.
+    - Ids are assigned on confirmation, so that they count tracks.
+    - Tracks end when the source reconnects, but continue when the stream migrates between nodes.
+
+    Rows keep their order and the detector's boxes. A stationary track outlives *lost_ns* (see
+    :class:`RestingPlaces`). It is then dormant: only an otherwise unmatched detection of its class
+    at its position continues it.
     """
 
     def __init__(
@@ -91,7 +97,7 @@ class ByteTrack:
         self._confirm = confirm
         self._last_id = 0
         self._frames = 0
-        # Incarnation, None for that of the next frame, and time of the last frame.
+        # The last frame's incarnation (None: accept the next frame's) and time.
         self._seen: tuple[int | None, int] = (0, 0)
         self._step_ns = 0  # between the last two frames; 0 while it is not known
         self._clear()
@@ -106,7 +112,7 @@ class ByteTrack:
         self._lost = np.zeros(0, np.bool_)
 
     def export_state(self) -> dict[str, Any]:
-        """Returns all tracks; if there are too many, those with an id that were seen last."""
+        """Returns all tracks; if there are too many, the most recently seen confirmed ones."""
         numbers = self._filter.rows()
         # Version 1, which older nodes read, has no field for places: see import_state.
         waiting = self._lost & self._places.stationary()
@@ -166,7 +172,7 @@ class ByteTrack:
             self._clear()
         self._seen = (info.incarnation, now)
         self._frames += 1
-        # Of two steps the longer one may have frames in it that were held.
+        # The longer of two intervals may include held frames.
         usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
         lost_ns = max(self._lost_ns, _FRAMES_LOST * usual_ns)
         self._forget(now, lost_ns)
@@ -179,7 +185,7 @@ class ByteTrack:
         boxes = detections.boxes.astype(np.float64)
         scores = detections.scores.astype(np.float64)
         labels = detections.label_ids
-        real = np.isfinite(boxes).all(axis=1)  # the assignment would not end on a NaN
+        real = np.isfinite(boxes).all(axis=1)  # the assignment would not terminate on a NaN
         boxes[~real] = 0.0
         high = np.flatnonzero(real & (scores >= self._high))
         low = np.flatnonzero(real & (scores < self._high) & (scores >= self._low))
@@ -245,11 +251,11 @@ class ByteTrack:
         overlaps[(overlaps < _RETURNED) & ~self._places.contain(boxes)] = 0.0
         _, left = self._match(overlaps, waiting, rows, 1 - _LOW_OVERLAP, found)
         back = np.setdiff1d(rows, left)
-        self._filter.restart(found[back], boxes[back])  # its prediction has drifted meanwhile
+        self._filter.restart(found[back], boxes[back])  # its prediction has drifted in the meantime
         return left
 
     def _forget(self, now: int, lost_ns: float) -> None:
-        """Drops, of the tracks not seen last time, those unconfirmed or lost for too long."""
+        """Removes the missed tracks that are unconfirmed or have been lost for too long."""
         if not self._lost.any():
             return
         allowed_ns = np.maximum(self._places.patience_ns(self._lost_ns), lost_ns)
@@ -271,7 +277,7 @@ class ByteTrack:
     ) -> None:
         n = len(rows)
         found[rows] = len(self._ids) + np.arange(n)
-        # What is there when the stream begins counts at once, as in the paper's code.
+        # Objects in the first frame are confirmed immediately, as in the paper's code.
         hits = self._confirm if self._frames == 1 else 1
         self._filter.extend(BoxFilter.start(boxes[rows]))
         self._places.extend(RestingPlaces.start(boxes[rows], now))
@@ -282,7 +288,7 @@ class ByteTrack:
         self._lost = np.append(self._lost, np.zeros(n, np.bool_))
 
     def _name(self) -> None:
-        """Gives ids to the tracks that are now confirmed."""
+        """Assigns ids to the tracks that are now confirmed."""
         ready = np.flatnonzero((self._ids == 0) & (self._hits >= self._confirm))
         self._ids[ready] = self._last_id + 1 + np.arange(len(ready))
         self._last_id += len(ready)
@@ -323,11 +329,11 @@ def _noise(height: Floats, scale: float, aspect: float) -> Floats:
 
 @dataclass
 class BoxFilter:
-    """Follows *n* boxes: constant velocity of centre, aspect and height, a row a box.
+    """Is a constant-velocity Kalman filter of centre, aspect and height for *n* boxes, one per row.
 
     The filter of DeepSORT (Wojke et al., 2017) that ByteTrack uses: state x, y, a = w/h, h and
     their velocities. Its motion, its measurement and its noises never mix two of the four
-    coordinates, so the covariance stays 2 x 2 for each: three numbers a coordinate instead of an
+    coordinates, so the covariance stays 2 x 2 for each: three numbers per coordinate instead of an
     8 x 8 matrix, with the same results. Every array is float64 ``[n, 4]`` and changed in place.
     """
 
@@ -382,7 +388,7 @@ class BoxFilter:
         self.var_velocity = self.var_velocity + frames * _noise(height, _VELOCITY, 1e-5)
 
     def update(self, rows: NDArray[np.intp], boxes: Floats) -> None:
-        """Takes the measured *boxes* for *rows*."""
+        """Updates *rows* with the measured *boxes*."""
         place, var, cov = self.place[rows], self.var_place[rows], self.covariance[rows]
         expected = var + _noise(place[:, 3], _POSITION, 1e-1)
         gain, gain_velocity = var / expected, cov / expected

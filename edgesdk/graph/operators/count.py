@@ -34,8 +34,8 @@ _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
 _Listed = msgspec.Meta(max_length=MAX_TRACKS)
 _Seen = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it was seen, and when
 
-_BOX_MARGIN = 0.05  # of the box's height, by which a detector's boxes tremble at least
-_END = 0.01  # of a line's length: many are drawn to the last pixel, not to the frame's border
+_BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
+_END = 0.01  # as a fraction of a line's length: many lines end at the last pixel, not at the border
 
 
 def _ids(tracks: Detections) -> list[int]:
@@ -48,8 +48,9 @@ class _CountState(StateV1, frozen=True):
 
 
 class TrackCount:
-    """Counts tracks: ``now`` in this frame, ``total`` since the start, ``new`` those seen for the
-    first time, by their ids."""
+    """Counts tracks: ``now`` in this frame and ``total`` since the start. ``new`` lists the ids
+    that appear for the first time.
+    """
 
     def __init__(self) -> None:
         self._memory: TrackMemory[None] = TrackMemory(lambda: None)
@@ -72,7 +73,7 @@ class TrackCount:
 
 
 class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Says whether a track is inside, and how many frames in a row say otherwise."""
+    """Holds whether a track is inside, and the number of consecutive frames that contradict it."""
 
     inside: bool = False
     against: NonNegative = 0
@@ -85,7 +86,7 @@ class _ZoneState(StateV2, frozen=True):
 
 
 class ZoneCount:
-    """Counts tracks in a polygon: ``now`` those inside, ``total`` those that have been."""
+    """Counts the tracks that are inside a polygon (``now``) or have been (``total``)."""
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
         self._polygon = polygon
@@ -121,8 +122,9 @@ class ZoneCount:
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Says whether a track is inside, how many frames in a row say otherwise, for how long it was
-    inside, and how long it was more if they prove true (or false, where it has not left)."""
+    """Holds a track's zone state as in :class:`_Visit`, its dwell time, and the pending time that
+    is added if an entry is confirmed or an exit is not.
+    """
 
     inside: bool
     against: NonNegative = 0
@@ -130,7 +132,7 @@ class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     open_ns: NonNegative = 0
 
     def see(self, here: bool, elapsed_ns: int, confirm: int) -> None:
-        """Takes whether the track is inside now, *elapsed_ns* after it was seen last."""
+        """Records whether the track is inside now, *elapsed_ns* after it was last seen."""
         if here == self.inside:
             if here:
                 self.counted_ns += self.open_ns + elapsed_ns
@@ -150,10 +152,10 @@ class _DwellState(StateV2, frozen=True):
 
 
 class Dwell:
-    """Measures for how many seconds of capture time each track has been in view, or in a polygon.
+    """Measures each track's seconds of capture time in view or in a polygon.
 
-    A track that is missing in fewer than *confirm* frames has been there meanwhile; one that leaves
-    and comes back goes on from where it was.
+    A gap of fewer than *confirm* frames counts as presence. A track that leaves and returns
+    continues from its earlier total.
     """
 
     def __init__(self, *, polygon: Points | None, anchor: str, confirm: int) -> None:
@@ -196,9 +198,11 @@ class Dwell:
 
 
 class _Walk(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Holds the side on which a track is (-1 left of the line, 1 right of it, 0 not known) and its
-    last place there; the side on which the last frames saw it, how many in a row, and the first
-    place there. Places are in heights of the frame."""
+    """Holds a track's confirmed side of the line (-1 left, 1 right, 0 unknown) and last position
+    there, and its tentative side with the number of consecutive frames and the first position.
+
+    Positions are in units of the frame height.
+    """
 
     side: _Side = 0
     x: Number = 0.0
@@ -216,14 +220,14 @@ class _LineState(StateV2, frozen=True):
 
 
 class LineCount:
-    """Counts tracks that come from certainly one side of a line to certainly the other.
+    """Counts tracks that move from one confirmed side of a line to the other.
 
-    Certain is farther than *margin* of the frame's height, and than a twentieth of the box's, from
-    the line, in *confirm* frames in a row. A crossing counts when the way from the last place on
-    one side to the first on the other meets the line between its two ends: a box that trembles on
-    the line, or flickers over it, is never certain, and one that walks around its end does not
-    cross. Where the line ends at the frame's border, nobody walks around it. ``crossed`` has the
-    ids of those that crossed in this frame. Logs a warning if the frame rate is too low.
+    A side is confirmed after *confirm* consecutive frames at more than *margin* of the frame
+    height, and more than a twentieth of the box height, from the line. A box that jitters on the
+    line or flickers across it therefore never counts. The path from the last position on one side
+    to the first on the other must meet the line between its ends; an end at the frame's border
+    cannot be bypassed. ``crossed`` lists the ids that crossed in this frame. Logs a warning if the
+    frame rate is too low.
     """
 
     def __init__(self, *, line: Points, margin: float, anchor: str, confirm: int) -> None:
@@ -249,12 +253,12 @@ class LineCount:
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
         self._rate.see(tracks, info)
-        # One unit is the frame's height in both directions, so that distances are distances.
+        # Use the frame height as the unit on both axes, so that distances are isotropic.
         shape = np.array([info.width / max(info.height, 1), 1.0])
         start, end = self._line * shape
         along = end - start
         places = np.clip(anchors(tracks, self._anchor, info), 0.0, 1.0) * shape
-        # Image y points down: a positive cross product lies to the right of the way along.
+        # Image y points down: a positive cross product lies to the right of the line's direction.
         beyond = _cross(along, places - start) / float(np.hypot(*along))
         heights = (tracks.boxes[:, 3] - tracks.boxes[:, 1]) / max(info.height, 1)
         certain = np.abs(beyond) > np.maximum(self._margin, _BOX_MARGIN * heights)
@@ -290,7 +294,7 @@ def _cross(a: NDArray[np.float64], b: NDArray[np.float64]) -> NDArray[np.float64
 
 
 def _crosses(walk: _Walk, start: NDArray[np.float64], along: NDArray[np.float64]) -> bool:
-    """Tells whether the way between the two sides meets the line within its ends."""
+    """Returns whether the path between the two sides meets the line between its ends."""
     old, new = np.array([walk.x, walk.y]), np.array([walk.next_x, walk.next_y])
     before, after = float(_cross(along, old - start)), float(_cross(along, new - start))
     meeting = old + (new - old) * (before / (before - after))

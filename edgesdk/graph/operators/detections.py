@@ -12,7 +12,7 @@ from edgesdk.values import OWN_COLUMNS, Classification, Detections, Embedding, J
 
 
 class Filter:
-    """Keeps the rows that answer every condition, in their order."""
+    """Keeps the rows that meet every condition, in their order."""
 
     def __init__(
         self,
@@ -66,9 +66,11 @@ class Top:
 
 
 class Attach:
-    """Adds a model's results for each detection's crop as a column, one entry a row; a classifier
-    with several heads gives one column for each, by its name; behind *name* where detections have
-    such a column themselves."""
+    """Adds a model's result for each detection's crop as a column.
+
+    A classifier with several heads adds one column per head, named after the head. *name* is
+    prefixed if that would clash with a built-in column.
+    """
 
     def __init__(self, *, name: str, top: int | None) -> None:
         self._name = name

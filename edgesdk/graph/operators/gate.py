@@ -19,15 +19,16 @@ DEFAULT_THRESHOLD = 0.004
 _REFERENCE_PIXELS = 80 * 60
 _SQUARE = np.ones((2, 2), np.uint8)  # pixels that must move together
 _RECENT_NS = 500_000_000
-# Learning is costly, so it leaves frames out: unevenly, or a lamp that flickers in step with it
-# would only ever be seen on, or off.
+# Learning is expensive, so it skips frames. The pattern is uneven, or a lamp flickering in step
+# with it would always be seen in one state.
 _LEARNS_NS = (130_000_000, 90_000_000, 170_000_000, 110_000_000, 150_000_000)
-_DARK, _GAIN_MAX = 30.0, 4.0  # a picture below this grey level is brightened to it
-_COMMON = 0.1  # of the time that a pixel has a look, which makes it background
+_DARK, _GAIN_MAX = 30.0, 4.0  # a frame darker than this grey level is brightened to it
+# the fraction of time for which a pixel must have a value for it to become background
+_COMMON = 0.1
 
 
 class Gate:
-    """Passes frames in which something moves that is large enough.
+    """Passes frames that contain a sufficiently large moving object.
 
     The frame is reduced to a small grey copy and normalised for lighting: each row's median is
     subtracted (flickering lamps darken rows) and the contrast is held at its running mean. A pixel
@@ -36,8 +37,8 @@ class Gate:
     object that has stopped nor the place that it left counts as motion. Only the largest connected
     component counts, because noise, rain and snow make many small ones.
 
-    The first frame passes, and so does the first after the source came back, changed its size, or
-    its clock went back. Time is capture time: frames that are missing change nothing but their age.
+    The first frame passes, and so does the first after the source reconnected, changed its size, or
+    its clock went back. Time is capture time: missing frames affect only the age of earlier ones.
     """
 
     def __init__(
@@ -60,10 +61,10 @@ class Gate:
         self._background: Any = None
         self._contrast = self._light = 0.0
         self._intervals_ns = deque(_LEARNS_NS)
-        self._recent: deque[tuple[int, NDArray[np.uint8]]] = deque()  # time and picture
+        self._recent: deque[tuple[int, NDArray[np.uint8]]] = deque()  # time and image
         self._seen: tuple[int, int] = (0, 0)  # incarnation and time of the last frame
-        self._pixels = 0  # that count: all, or those inside the zone
-        self._began_ns = 0  # when it saw the first frame
+        self._pixels = 0  # the pixels that count: all, or those inside the zone
+        self._began_ns = 0  # the time of the first frame
         self._moved_ns = 0
         self._passed_ns = 0
 
@@ -105,15 +106,15 @@ class Gate:
         self._pixels = picture.size if self._inside is None else int(self._inside.sum())
         if max(picture.shape) > _SIDE:
             self._pixels = min(self._pixels, _REFERENCE_PIXELS)
-        self._moved_ns = now - self._hold_ns  # the first frame is not motion to hold on to
+        self._moved_ns = now - self._hold_ns  # the first frame does not start the hold period
 
     def _moves(self, small: NDArray[np.uint8], now: int) -> bool:
-        """Tells whether something moves that is large enough, and learns how the scene looks."""
+        """Returns whether a sufficiently large object moves, and updates the background model."""
         import cv2
 
         elapsed_ns = now - self._recent[-1][0]
         learns = elapsed_ns >= self._intervals_ns[0]
-        # Faster at first, when all is new; after a long gap one frame must not be background.
+        # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
         memory_ns = min(2 * (now - self._began_ns), self._adapt_ns / _COMMON)
         weight = min(_COMMON / 2, elapsed_ns / memory_ns) if learns else 0.0
         picture = self._without_light(small, weight)
@@ -122,7 +123,7 @@ class Gate:
         moved = (cv2.absdiff(picture, self._recent[0][1]) > self._sensitivity).view(np.uint8)
         if self._inside is not None:
             moved &= self._inside
-        # Whatever moves changes two places: where it was, which is background, and where it is.
+        # A moving object changes two areas: its old position, which is background, and its new one.
         least = self._threshold * self._pixels / 2
         if learns:
             self._recent.append((now, picture))
@@ -137,7 +138,7 @@ class Gate:
         return bool(pieces[1:, cv2.CC_STAT_AREA].max(initial=0) > least)
 
     def _without_light(self, small: NDArray[np.uint8], weight: float) -> NDArray[np.uint8]:
-        """Takes each row's median from a picture, and gives it the contrast that it mostly has."""
+        """Subtracts each row's median from an image, and scales it to its usual contrast."""
         import cv2
 
         middle = small.shape[1] // 2
@@ -156,7 +157,7 @@ class Gate:
 
 
 def _mask(zone: Points, view: FrameView, shape: tuple[int, ...]) -> NDArray[np.uint8]:
-    """Returns which pixels of the small picture lie in *zone*, a polygon in [0, 1]."""
+    """Returns which pixels of the small image lie in *zone*, a polygon in [0, 1]."""
     height, width = view.image.shape[:2]
     x1, y1, x2, y2 = view.box or (0, 0, width, height)
     rows, columns = np.mgrid[: shape[0], : shape[1]] + 0.5
@@ -176,7 +177,7 @@ def small_grey(view: FrameView, side: int = _SIDE) -> NDArray[np.uint8]:
     size = (max(1, round(width * scale)), max(1, round(height * scale)))
     samples = 4 if side <= 2 * _SIDE else 2
     if longest >= 2 * samples * side:
-        # Thinning first: averaging over every pixel of a large frame is slow.
+        # Subsample first: averaging over every pixel of a large frame is slow.
         thinned = (samples * size[0], samples * size[1])
         pixels = np.asarray(cv2.resize(pixels, thinned, interpolation=cv2.INTER_NEAREST), np.uint8)
     small = cv2.resize(pixels, size, interpolation=cv2.INTER_AREA)

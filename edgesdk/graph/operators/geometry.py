@@ -16,10 +16,10 @@ _BORDER = 1.5  # pixels
 
 
 def anchors(detections: Detections, anchor: str, info: FrameInfo) -> NDArray[np.float64]:
-    """Gives the point that each box stands for, float64 ``[n, 2]`` in [0, 1] of the frame.
+    """Returns each box's anchor point, float64 ``[n, 2]`` in [0, 1] of the frame.
 
-    *anchor*: ``bottom``, the middle of its lower edge, or ``centre``. Where a box reaches beyond
-    the frame the point may too.
+    *anchor* is ``bottom`` (the middle of the lower edge) or ``centre``. If a box extends beyond the
+    frame, so may its point.
     """
     boxes = detections.boxes.astype(np.float64)
     x = (boxes[:, 0] + boxes[:, 2]) / 2
@@ -30,11 +30,11 @@ def anchors(detections: Detections, anchor: str, info: FrameInfo) -> NDArray[np.
 def anchors_in(
     polygon: Points, detections: Detections, anchor: str, info: FrameInfo
 ) -> NDArray[np.bool_]:
-    """Tells of each box whether the point that it stands for is in *polygon*: bool ``[n]``.
+    """Returns whether each box's anchor is in *polygon*: bool ``[n]``.
 
-    Who stands so near that the feet are out of the picture has a box that ends at its border, or
-    beyond. Such a point counts as the nearest one well within the picture: a pixel and a half from
-    the border, since polygons are often drawn to the last pixel and not to 1.0.
+    A person close to the camera has a box that ends at or beyond the frame's border. Such an anchor
+    is moved to 1.5 pixels inside the frame, because polygons are often drawn to the last pixel
+    rather than to 1.0.
     """
     border = _BORDER / np.maximum([info.width, info.height], 2 * _BORDER)
     points = np.clip(anchors(detections, anchor, info), border, 1 - border)
@@ -42,8 +42,9 @@ def anchors_in(
 
 
 def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:
-    """Tells which *points*, float64 ``[n, 2]``, lie in *polygon*: bool ``[n]``, by the even-odd
-    rule. Of two polygons with a common edge, a point on it lies in one."""
+    """Returns which *points*, float64 ``[n, 2]``, lie in *polygon*: bool ``[n]``, by the even-odd
+    rule. Of two polygons with a common edge, a point on it lies in one.
+    """
     corners = np.asarray(polygon, np.float64)
     following = np.roll(corners, -1, axis=0)
     x, y = points[:, 0, None], points[:, 1, None]

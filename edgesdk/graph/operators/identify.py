@@ -20,7 +20,7 @@ __all__ = ["Identify", "TrackSample"]
 
 
 class TrackSample:
-    """Keeps the tracks whose embeddings are wanted now: each a few times while it is in view."""
+    """Selects the tracks to embed in this frame: each a few times while it is in view."""
 
     def __init__(self, **_: Any) -> None:
         self.identities: CameraIdentities | None = None
@@ -33,7 +33,7 @@ class TrackSample:
 
 
 class Identify:
-    """Adds the column *name* with each track's identity, None where nobody knows it yet."""
+    """Adds the column *name* with each track's identity, or None while it is unknown."""
 
     def __init__(self, *, name: str, **_: Any) -> None:
         self.identities: CameraIdentities | None = None
@@ -54,7 +54,7 @@ def _numbers(tracks: Detections) -> list[int]:
 
 
 def _vectors(embeddings: Any, count: int) -> list[Vector]:
-    """Checks what an embedder gave: a user's own may give anything."""
+    """Validates an embedder's output; a custom embedder may return anything."""
     given = list(embeddings) if isinstance(embeddings, (list, tuple, np.ndarray)) else []
     try:
         vectors = [

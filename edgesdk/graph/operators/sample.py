@@ -8,13 +8,13 @@ from edgesdk.graph.frames import FrameInfo
 
 
 class Sample:
-    """Passes the first frame at or after each k/fps seconds of capture time: CLOCK_MONOTONIC,
-    or in a recording counted from its first frame.
+    """Passes the first frame at or after each k/fps seconds of capture time.
 
-    Which frame that is depends on the frames' times alone, not on when this began: equal rates
-    pick equal frames. A frame counts as on time if early by at most a twentieth of the period. A
-    camera that says it gives no more than *fps* is passed whole, since trembling time stamps would
-    else put two of its frames into one period and none into the next.
+    Time is CLOCK_MONOTONIC, or counts from the first frame of a recording. The choice depends only
+    on timestamps, not on when the operator started, so equal rates select the same frames. A frame
+    may be early by up to a twentieth of the period. If the camera reports at most *fps*, every
+    frame passes, because timestamp jitter would otherwise put two frames into one period and none
+    into the next.
     """
 
     def __init__(self, *, fps: float) -> None:
@@ -29,8 +29,8 @@ class Sample:
         if 0 < info.frame_rate <= self._fps * 1.01:
             self._last = period
             return True
-        # A time stamp that trembles may fall back by a period; a clock that went back (another
-        # machine's frames in the same ring) begins anew.
+        # Jitter may move a timestamp back by one period. A larger jump (another machine's frames in
+        # the same ring) restarts sampling.
         if self._last is not None and self._last - 1 <= period <= self._last and not again:
             return False
         self._last = period
@@ -38,9 +38,9 @@ class Sample:
 
 
 class Burst:
-    """Passes *frames* frames in a row, then leaves others out: of all, it passes one in *one_in*.
+    """Passes bursts of *frames* consecutive frames, one frame in *one_in* overall.
 
-    It goes by the frames' times, and so passes all of those that it passed once.
+    Selection is by timestamp, so applying it to its own output passes every frame.
     """
 
     def __init__(self, *, frames: int, one_in: int) -> None:

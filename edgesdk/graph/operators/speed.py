@@ -27,7 +27,7 @@ from edgesdk.values import Detections
 
 _MAX_PLACES = 256
 
-# Of those that move to another node, for all to be small enough.
+# The limit on positions in exported state, to bound its size.
 _MOVED_TRACKS = 256
 _MOVED_PLACES = 2000
 
@@ -37,7 +37,9 @@ _Places = Annotated[list[tuple[Nanoseconds, Number, Number]], msgspec.Meta(max_l
 
 
 class _SpeedState(StateV1, frozen=True):
-    """ways: a track's id, steps since it was seen, and when; its places, oldest first."""
+    """Each of *ways* is a track's id, steps since last seen, last time, and positions (oldest
+    first).
+    """
 
     ways: Annotated[
         list[tuple[TrackId, NonNegative, Nanoseconds, _Places]],
@@ -46,10 +48,10 @@ class _SpeedState(StateV1, frozen=True):
 
 
 class Speed:
-    """Measures each track's speed in metres a second, over the last *over_ns* of capture time.
+    """Measures each track's speed in metres per second, over the last *over_ns* of capture time.
 
-    Null until a quarter of that time is known. *scale* is metres a pixel, or a homography from
-    (x, y, 1) in [0, 1] of the frame to the ground.
+    The speed is null until a quarter of that time is covered. *scale* is metres per pixel, or a
+    homography from (x, y, 1) in [0, 1] of the frame to the ground.
     """
 
     def __init__(
@@ -61,7 +63,9 @@ class Speed:
         self._memory: TrackMemory[deque[Place]] = TrackMemory(lambda: deque(maxlen=_MAX_PLACES))
 
     def export_state(self) -> dict[str, Any]:
-        """Returns the tracks' places; of many only the first, the last, and some between."""
+        """Returns the tracks' positions. Long histories are subsampled, keeping the
+        first and last.
+        """
         latest = list(self._memory.latest(_MOVED_TRACKS))
         most = max(2, _MOVED_PLACES // max(len(latest), 1))
         return {"v": 1, "ways": [[*head, _thinned(places, most)] for *head, places in latest]}
@@ -89,7 +93,7 @@ class Speed:
                 if places[-1][0] - now > self._over_ns:
                     places.clear()  # another clock
                 else:
-                    now = places[-1][0]  # a time stamp that trembles
+                    now = places[-1][0]  # timestamp jitter
             places.append((now, x, y))
             while len(places) > 2 and places[1][0] <= now - self._over_ns:
                 places.popleft()
@@ -106,8 +110,10 @@ class Speed:
 
 
 def _speed(places: Sequence[Place]) -> float:
-    """Metres a second of the straight way that fits *places* best (least squares): it suffers less
-    from boxes and time stamps that tremble than the way from the first to the last."""
+    """Returns the speed in metres per second of the least-squares line through *places*.
+
+    A fit is less sensitive to box and timestamp jitter than the first and last positions alone.
+    """
     first = places[0][0]
     seen = np.array([((at - first) / 1e9, x, y) for at, x, y in places])
     seen -= seen.mean(axis=0)
@@ -155,11 +161,11 @@ def _rows(matrix: Any) -> Homography:
 def ground_plane(
     *, image: Sequence[tuple[float, float]], metres: Sequence[tuple[float, float]]
 ) -> Homography:
-    """Returns the homography for ``tracks.speed(scale=)`` from four points in the picture and on
-    the ground.
+    """Computes the homography for ``tracks.speed(scale=)`` from four point correspondences.
 
-    image: four points (x, y) in [0, 1] of the frame, no three on a line. metres: where the same
-    points lie on the ground, (x, y) in metres.
+    Args:
+        image: Four points (x, y) in [0, 1] of the frame, no three of them on a line.
+        metres: The same points on the ground, as (x, y) in metres.
     """
     seen = checks.points("ground_plane", "image", image, least=4, exactly=True)
     try:

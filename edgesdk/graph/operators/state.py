@@ -15,7 +15,7 @@ from typing import Annotated, Any, Generic, Literal, TypeVar
 import msgspec
 
 MAX_TRACKS = 800
-"""How many tracks move with a memory: the latest seen, which may come back into view."""
+"""The number of most recently seen tracks that are exported, since they may reappear."""
 
 _STEPS = 300
 _NANOSECONDS = 60_000_000_000
@@ -58,8 +58,11 @@ def check_finite(*numbers: float) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Sighting(Generic[E]):
-    """Describes a track in a frame. *missed*: frames since the last one that showed it;
-    *elapsed_ns*: time since then, 0 if a clock went back; both 0 for a new track."""
+    """Describes a track in a frame.
+
+    *missed* is the number of frames, and *elapsed_ns* the time, since it was last seen (0 if the
+    clock went back). Both are 0 for a new track.
+    """
 
     track: int
     entry: E
@@ -69,10 +72,11 @@ class Sighting(Generic[E]):
 
 
 class TrackMemory(Generic[E]):
-    """Keeps an entry for each track id; drops those not seen for 300 steps and a minute.
+    """Keeps an entry per track id, and drops it once the track is unseen for 300 steps and a
+    minute.
 
-    Both, since a gate may hold all frames for an hour while somebody stands still, and a slow
-    camera may need minutes for 300 frames. Bounded, so that a day of frames does not grow it.
+    Both conditions are needed: a gate may hold all frames for an hour while a person stands still,
+    and a slow camera may need minutes for 300 frames.
     """
 
     def __init__(self, fresh: Callable[[], E]) -> None:
@@ -85,7 +89,7 @@ class TrackMemory(Generic[E]):
         return track in self._entries
 
     def see(self, tracks: Iterable[int], now_ns: int) -> list[Sighting[E]]:
-        """Notes the tracks of a frame, and gives a sighting for each, in their order."""
+        """Records the tracks of a frame, and returns a sighting for each, in order."""
         self._steps += 1
         found = []
         for track in tracks:
@@ -102,20 +106,21 @@ class TrackMemory(Generic[E]):
         return found
 
     def latest(self, most: int = MAX_TRACKS) -> Iterator[tuple[int, int, int, E]]:
-        """Gives (id, steps since, last time in ns, entry) of the *most* latest, oldest first."""
+        """Returns (id, steps since, last time in ns, entry) of the *most* latest, oldest first."""
         first = max(0, len(self._entries) - most)
         for at, (track, (entry, step, seen_ns)) in enumerate(self._entries.items()):
             if at >= first:
                 yield track, self._steps - step, seen_ns, entry
 
     def export(self) -> list[list[Any]]:
-        """Gives what :meth:`latest` does as plain data."""
+        """Returns the result of :meth:`latest` as plain data."""
         found: list[list[Any]] = msgspec.to_builtins([list(track) for track in self.latest()])
         return found
 
     def restore(self, latest: Iterable[tuple[int, int, int, E]], ahead_ns: int = 0) -> None:
-        """Replaces its content by what :meth:`latest` of another memory gave; this node's clock is
-        *ahead_ns* ahead of that one's."""
+        """Replaces its content with the result of another memory's :meth:`latest`. The local clock
+        is *ahead_ns* ahead of that memory's.
+        """
         self._entries = {t: (entry, -ago, seen + ahead_ns) for t, ago, seen, entry in latest}
         self._steps = 0
 

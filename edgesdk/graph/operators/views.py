@@ -10,7 +10,8 @@ from numpy.typing import NDArray
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points
 
-_GREY = 114  # what letterboxing pads with: no edge that a detector could take for an object
+# the letterbox padding value, which creates no edge that a detector could take for an object
+_GREY = 114
 
 Box = tuple[int, int, int, int]
 
@@ -49,7 +50,7 @@ class Zone:
         box = _within(view, (*low, *high))
         outside = self._outside(view.image.shape[0], view.image.shape[1], box)
         x1, y1, x2, y2 = box
-        # Zeros come as untouched pages: outside the box they cost nothing.
+        # Zeroed pages are allocated lazily, so the area outside the box costs nothing.
         image = np.zeros(view.image.shape, np.uint8)
         part = image[y1:y2, x1:x2]
         part[...] = view.image[y1:y2, x1:x2]

@@ -53,12 +53,12 @@ class _WindowState(StateV1, frozen=True):
 
 
 class Window:
-    """Aggregates over windows of capture time (CLOCK_MONOTONIC, or in a recording counted from its
-    first frame), end to end, from k times length.
+    """Aggregates over consecutive windows of capture time, aligned to multiples of their length.
 
-    ``value`` is that of the last whole window (null before there is one, or if it had no numbers),
-    ``frames`` the frames in it, ``running`` the aggregate of the window that is open. Windows that
-    came with the stream from another node keep the bounds they had there.
+    Time is CLOCK_MONOTONIC, or counts from the first frame of a recording. ``value`` is the
+    aggregate of the last complete window (null if there is none or it had no numbers), ``frames``
+    its frame count, and ``running`` the aggregate of the current window. Migrated windows keep
+    their bounds.
     """
 
     def __init__(self, *, nanoseconds: int, aggregate: str, field: str | None) -> None:
@@ -98,9 +98,9 @@ class Window:
             self._window = self._number(self._begin_ns, info)
         window = self._number(info.capture_mono_ns, info)
         if self._window is not None and window == self._window - 1:
-            window = self._window  # a time stamp that trembles opens no window twice
+            window = self._window  # timestamp jitter must not reopen a window
         if self._window is not None and window != self._window:
-            # Nothing came in the windows between: the last whole one is empty then.
+            # The windows in between had no frames, so the last complete one is empty.
             self._closed = self._open if window == self._window + 1 else _Running()
             self._open = _Running()
         self._window = window

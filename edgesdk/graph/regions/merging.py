@@ -22,7 +22,7 @@ Array = NDArray[Any]
 _SAME = 0.5  # intersection over union
 _EDGE = 0.012  # of a region's side: a box this close to the edge is cut by it
 # A box that measures less than this share of the whole frame is imprecise in the whole-frame
-# inference, so any crop that contains it knows better.
+# inference, so a crop that contains it takes precedence.
 _COARSE = 0.06
 # A box with less than this share of the best score among its matches is no evidence of the extent.
 _CREDIBLE = 0.5

@@ -68,7 +68,7 @@ class RegionPlanner:
         self._examined_ns: NDArray[np.int64] = np.zeros(0, np.int64)  # one per object
         self._known_ns = 0  # capture time of the frame that the objects are from
         self._lost: list[tuple[Sequence[float], int]] = []  # box, and retries left
-        self._due = 0.0  # tiles that the sweep owes
+        self._due = 0.0  # tiles that the sweep has yet to cover
         self._turn = 0
 
     def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
