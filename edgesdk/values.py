@@ -27,7 +27,7 @@ __all__ = [
     "plain",
 ]
 
-JsonValue = Any  # the largest integer that the json module can write
+JsonValue = Any  # any value that the json module can write
 # The built-in keys of a detection in a record, which attributes must not use.
 OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
 

@@ -48,7 +48,8 @@ _SURE, _DOUBTFUL, _SAME = 0.5, 0.25, 0.5
 _PARTS = [(0.0, 0.0, 1.0, 1.0)]
 _PARTS += [(x, y, x + 0.5, y + 0.6) for x in (0.0, 0.25, 0.5) for y in (0.0, 0.4)]
 _UNSEEN, _THINGS = 0.3, 30
-# By so much a teacher may be worse than its pupil: it looks closer.
+# The teacher's quality may be this much lower than the student's, since it also processes enlarged
+# parts.
 _WORSE = 0.05
 _RESAMPLED, _BLOCKS = 300, 12
 _JUDGED = 150
@@ -59,7 +60,7 @@ _Things = tuple[NDArray[np.float64], NDArray[np.float64], NDArray[np.object_]]
 
 
 class SeenPicture(NamedTuple):
-    """Holds a picture (BGR) of an instant, and what people said of it."""
+    """Holds a BGR frame, its capture time and its user annotations."""
 
     utc_ns: int
     image: NDArray[np.uint8]
@@ -69,8 +70,11 @@ class SeenPicture(NamedTuple):
 def recorded_pictures(
     archive: Archive, camera: str, start_ns: int, end_ns: int, most: int
 ) -> Iterator[SeenPicture]:
-    """Yields pictures of *camera*: those that people judged, and others spread over the time;
-    *most* in all. Raises UsageError where there are none."""
+    """Yields up to *most* frames of *camera*: the annotated ones, and others spread over the
+    period.
+
+    Raises UsageError if there are none.
+    """
     rows = archive.pictures(camera, *archive.bounds(camera, start_ns, end_ns))
     if not len(rows):
         known = ", ".join(archive.cameras()) or "none"
@@ -82,7 +86,7 @@ def recorded_pictures(
         if one.camera == camera:
             said.setdefault(one.utc_ns, []).append(one)
     judged = np.flatnonzero(np.isin(rows["utc_ns"], list(said)))[-most:]
-    others = np.flatnonzero(rows["key"])  # they need no others to be decoded
+    others = np.flatnonzero(rows["key"])  # they decode independently of other frames
     if len(others) < most:
         others = np.arange(len(rows))
     spread = np.linspace(0, len(others) - 1, min(len(others), most - len(judged))).astype(int)
@@ -90,12 +94,12 @@ def recorded_pictures(
         try:
             image = pixels_of(archive.root / camera, row)
         except CaptureError:
-            continue  # forgotten meanwhile, or damaged
+            continue  # deleted in the meantime, or damaged
         yield SeenPicture(int(row["utc_ns"]), image, said.get(int(row["utc_ns"]), ()))
 
 
 def film_pictures(uri: str, most: int) -> Iterator[SeenPicture]:
-    """Yields pictures spread over a film, *most* at most. Raises CaptureError."""
+    """Yields up to *most* frames spread over a video. Raises CaptureError."""
     import av
 
     try:
@@ -111,8 +115,11 @@ def film_pictures(uri: str, most: int) -> Iterator[SeenPicture]:
 
 
 def teacher_of(card: ModelCard, registry: ModelRegistry) -> ModelCard:
-    """Returns the best other model on this machine that knows classes of *card*, unless it is much
-    worse; else *card* itself: with enlarged parts it sees more, but repeats its own mistakes."""
+    """Returns the best other local model that has classes of *card*, unless it is much worse.
+
+    Otherwise it returns *card* itself, which finds more in enlarged parts but repeats its own
+    errors.
+    """
     wanted = {name.casefold() for name in card.classes}
     others = [
         other
@@ -133,14 +140,17 @@ def teacher_of(card: ModelCard, registry: ModelRegistry) -> ModelCard:
 
 
 class PictureLabeller:
-    """Says which of the things that *model* finds are right: as *teacher* and people say."""
+    """Labels the detections of *model* as correct or false, using *teacher* and user
+    annotations.
+    """
 
     def __init__(self, model: LoadedModel, teacher: LoadedModel | None) -> None:
         self._model, self._teacher = model, teacher
 
     def label(self, picture: SeenPicture) -> tuple[LabelledPicture, LabelledPicture]:
-        """Returns what *picture* teaches: of what the model finds in it as it is, and brightened;
-        twice the same where it is not dark."""
+        """Returns the training examples of *picture*, for the original and for the brightened
+        frame. The two are equal unless the frame is dark.
+        """
         names = {name.casefold(): name for name in self._model.card.classes}
         true = np.zeros((0, 4)), np.zeros(0), np.zeros(0, object)
         if self._teacher is not None:
@@ -183,7 +193,7 @@ class PictureLabeller:
         return LabelledPicture.of(picture.utc_ns, found, image, right, missed)
 
     def _taught(self, image: NDArray[np.uint8], names: dict[str, str]) -> _Things:
-        """Returns boxes, scores and labels of what the teacher finds, each thing once."""
+        """Returns the boxes, scores and labels of the teacher's detections, without duplicates."""
         assert self._teacher is not None
         height, width = image.shape[:2]
         image = brightened(image, gain_of(image))
@@ -192,7 +202,7 @@ class PictureLabeller:
             x1, y1, x2, y2 = np.array(part) * (width, height, width, height)
             found = _detect(self._teacher, image, part)
             left, top, right, bottom = found.boxes.T
-            # What an edge within the picture cuts is whole in another part.
+            # An object cut by an inner edge is whole in another part.
             cut = (left < x1 + 3) & (x1 > 0) | (top < y1 + 3) & (y1 > 0)
             cut |= (right > x2 - 3) & (x2 < width - 1) | (bottom > y2 - 3) & (y2 < height - 1)
             known = np.array([label.casefold() in names for label in found.labels], np.bool_)
@@ -230,8 +240,9 @@ def _overlaps(a: NDArray[np.floating], b: NDArray[np.floating]) -> NDArray[np.fl
 
 
 class HeadComparison(NamedTuple):
-    """Compares a head with what was in force before, on *pictures* that it has not seen, with
-    *things* in them: average precision, and the share of resamplings in which the new one won."""
+    """Compares a head with its predecessor on *pictures* held-out frames that contain *things*
+    objects: average precision, and the fraction of bootstrap samples in which the new head won.
+    """
 
     before: float
     after: float
@@ -241,13 +252,14 @@ class HeadComparison(NamedTuple):
 
     @property
     def better(self) -> bool:
-        """Returns whether that can hardly be chance."""
+        """Returns whether the improvement is unlikely to be chance."""
         return self.after - self.before >= 0.005 and self.won >= 0.9
 
 
 class AdaptationResult(NamedTuple):
-    """Says what came of an adaptation: *model* from now on; its new head was *accepted*, is on
-    *trial* or was *refused*; and why."""
+    """Holds the result of an adaptation: the updated *model*, whether its new head was *accepted*,
+    is on *trial* or was *refused*, and the reason.
+    """
 
     model: AdaptedModel
     outcome: Literal["accepted", "trial", "refused"]
@@ -262,8 +274,10 @@ def learn(
     pictures: Iterable[SeenPicture],
     tell: Callable[[int], None] = lambda count: None,
 ) -> AdaptationResult:
-    """Teaches the model of *card*, of which *known* is known, by *pictures* in the order of time.
-    *tell* is given how many were looked at. Raises UsageError where they teach too little."""
+    """Adapts the model of *card*, whose current heads are *known*, to *pictures* in time order.
+
+    *tell* receives the number of frames processed. Raises UsageError if there are too few examples.
+    """
     labeller = PictureLabeller(loader.load(card), None if teacher is None else loader.load(teacher))
     labelled = []
     for picture in pictures:
@@ -277,11 +291,11 @@ def learn(
 
 
 def examine(known: AdaptedModel, pictures: Sequence[LabelledPicture]) -> AdaptationResult:
-    """Decides on the head that is on trial, by the pictures that came since; without one, trains
-    a new one on the first part of *pictures*, and tries it on the rest. Each picture may be there
-    twice, as it is and brightened.
+    """Evaluates the head on trial on the frames recorded since, or else trains a new head on the
+    first part of *pictures* and evaluates it on the rest.
 
-    It counts at once where the rest shows that it is better, and is on trial where that may be.
+    Each frame may occur twice, original and brightened. A new head is accepted if it is
+    significantly better, and put on trial if it may be.
     """
     trial = known.trial
     if trial is not None:
@@ -310,8 +324,9 @@ def examine(known: AdaptedModel, pictures: Sequence[LabelledPicture]) -> Adaptat
 def _best_head(
     before: ScoreHead | None, pictures: Sequence[LabelledPicture]
 ) -> tuple[ScoreHead | None, HeadComparison | None]:
-    """Trains heads on the first part of *pictures*, for those as they are and for brightened ones,
-    and returns the one that does best on the rest."""
+    """Trains heads on the first part of *pictures*, for original and for brightened frames, and
+    returns the one that performs best on the rest.
+    """
     times = sorted({one.utc_ns for one in pictures})
     end_ns = times[round(len(times) * (1 - _UNSEEN))] if len(times) > 1 else 0
     rest = [one for one in pictures if one.utc_ns >= end_ns]
@@ -335,7 +350,7 @@ def _judge(
     things = sum(int((one.right == 1).sum()) + len(one.missed) for one in new)
     if not things:
         return None
-    # Neighbours are alike: stretches are drawn, not pictures.
+    # Neighbouring frames are correlated, so resample blocks rather than single frames.
     blocks = np.array_split(np.arange(len(new)), min(_BLOCKS, len(new)))
     chance = np.random.default_rng(0)
     won = 0
@@ -354,8 +369,9 @@ def _judge(
 
 
 def judge_trials(root: Path, node: NodeConfig) -> None:
-    """Decides on all heads that are on trial, by what their cameras have recorded since in the
-    history's folder *root*."""
+    """Evaluates all heads on trial, using their cameras' newer recordings in the history folder
+    *root*.
+    """
     state, registry = state_directory(node), ModelRegistry(cache_directory(node))
     archive = Archive(root)
     for file in sorted((state / "heads").glob("*.json")):

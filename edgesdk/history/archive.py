@@ -24,8 +24,8 @@ from edgesdk.stores import check_document, check_folder
 
 SECOND = 1_000_000_000
 HOUR_NS = 3600 * SECOND
-# A file of video belongs to the hour in which it begins, and may last beyond it; those that others
-# have recorded last up to an hour.
+# A video file belongs to the hour in which it starts and may extend beyond it. Files from other
+# NVRs last up to an hour.
 _OVERLAP_NS = HOUR_NS
 
 
@@ -57,8 +57,7 @@ class Hour(NamedTuple):
 
 
 class Archive:
-    """Reads the folder of a node's history. It keeps no state: what lies in the folder
-    is the truth."""
+    """Reads a node's history folder. It has no state: the files are the only source of truth."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -70,7 +69,7 @@ class Archive:
             check_document(self.root / camera / MARK_FILE, HISTORY_VERSION, HistoryError)
 
     def cameras(self) -> list[str]:
-        """Returns the cameras of which anything is kept, by name."""
+        """Returns the names of the cameras that have stored data."""
         if not self.root.is_dir():
             return []
         folders = (folder for folder in self.root.iterdir() if folder.is_dir())
@@ -83,7 +82,7 @@ class Archive:
             try:
                 at = datetime.strptime(f"{folder.parent.name} {folder.name}", "%Y-%m-%d %H")
             except ValueError:
-                continue  # somebody else's
+                continue  # not written by edgesdk
             if not folder.is_dir():
                 continue
             begins = round(at.replace(tzinfo=timezone.utc).timestamp()) * SECOND
@@ -91,7 +90,7 @@ class Archive:
         yield from sorted(found, key=lambda hour: (hour.begins_ns, hour.camera))
 
     def incarnation(self, camera: str) -> int:
-        """Returns the last incarnation of *camera* of which anything is kept; 0 if nothing is."""
+        """Returns the last incarnation of *camera* that has stored data, or 0."""
         files = [*self.root.glob(f"{camera}/????-??-??/??/{FRAMES_FILE}")]
         files += self.root.glob(f"{camera}/????-??-??/??/{VALUES_FILE}")
         found = 0
@@ -117,12 +116,12 @@ class Archive:
         ]
 
     def verdicts(self) -> list[Path]:
-        """Returns the files with what people said of pictures, the oldest first."""
+        """Returns the annotation files, oldest first."""
         files = (hour.folder / VERDICTS_FILE for hour in self.hours())
         return [file for file in files if file.exists()]
 
     def recorded(self, camera: str, start_ns: int, end_ns: int) -> list[tuple[int, int]]:
-        """Returns from when to when there is video of *camera*, without a gap of ten seconds."""
+        """Returns the recorded periods of *camera*, split at gaps of ten seconds or more."""
         times = np.sort(self.pictures(camera, start_ns, end_ns)["utc_ns"])
         if not len(times):
             return []
@@ -131,8 +130,7 @@ class Archive:
         return list(zip(times[first].tolist(), times[last].tolist(), strict=True))
 
     def nearest(self, camera: str, utc_ns: int) -> int | None:
-        """Returns when the picture of *camera* was taken that is nearest to *utc_ns*; None if none
-        is kept."""
+        """Returns the capture time of *camera*'s recorded frame nearest to *utc_ns*, or None."""
         best: int | None = None
         hours = sorted(self.hours(camera), key=lambda hour: abs(hour.begins_ns - utc_ns))
         for hour in hours:
@@ -145,8 +143,9 @@ class Archive:
         return best
 
     def bounds(self, camera: str, start_ns: int, end_ns: int) -> tuple[int, int]:
-        """Returns the part of *start_ns* to *end_ns* in which pictures of *camera* may be kept;
-        equal instants if there is none."""
+        """Returns the part of *start_ns* to *end_ns* in which *camera* may have recordings; two
+        equal times if there is none.
+        """
         found = [
             hour.begins_ns
             for hour in self.hours(camera)
@@ -157,8 +156,9 @@ class Archive:
         return max(start_ns, found[0]), min(end_ns, found[-1] + HOUR_NS + _OVERLAP_NS)
 
     def pictures(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
-        """Returns the pictures of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
-        in the order of their numbers."""
+        """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
+        in the order of their numbers.
+        """
         parts = [np.zeros(0, SELECTED_ROW)]
         parts += [_of_hour(hour, start_ns, end_ns) for hour in self.hours(camera)]
         found = np.concatenate(parts)
@@ -168,7 +168,7 @@ class Archive:
 def _written_ns(file: Path) -> int:
     try:
         return file.stat().st_mtime_ns
-    except OSError:  # its time has come meanwhile
+    except OSError:  # it expired in the meantime
         return 0
 
 
@@ -178,7 +178,7 @@ def _of_hour(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
     rows = read_rows(hour.folder)
     rows = rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)]
     if len(rows):
-        there = set(os.listdir(hour.folder))  # files go when the disk is full
+        there = set(os.listdir(hour.folder))  # files are deleted when the disk is full
         gone = [ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) not in there]
         rows = rows[~np.isin(rows["file_ms"], gone)]
     found = np.zeros(len(rows), SELECTED_ROW)

@@ -8,7 +8,7 @@ from edgesdk.sinks import Sink
 
 
 class BlankHistory:
-    """Remembers nothing: a :class:`~edgesdk.runtime.pipeline.FrameHistory` that others add to."""
+    """Is a :class:`~edgesdk.runtime.pipeline.FrameHistory` that stores nothing, for subclassing."""
 
     sink: Sink | None = None
 

@@ -12,7 +12,7 @@ _KEPT = 20
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """Tells when the distance between two settings changed, and what each said then."""
+    """Holds a time at which the difference between two settings changed, and both outputs then."""
 
     utc_ns: int
     output: str
@@ -20,11 +20,11 @@ class Difference(msgspec.Struct, frozen=True):
 
 
 class CameraComparison(msgspec.Struct):
-    """Holds what two settings said of one camera.
+    """Holds the outputs of two settings on one camera.
 
-    *outputs* has, by output and field, the last value of each (None where it lacks that output); of
-    detections it is the mean number in a frame. *differing* counts the frames in which anything
-    differs, *differences* has the first twenty moments at which their distance changed.
+    *outputs* has each setting's last value by output and field (None if it lacks that output); for
+    detections it is the mean count per frame. *differing* counts the frames with any difference,
+    and *differences* lists the first twenty times at which the difference changed.
     """
 
     frames: int = 0
@@ -67,7 +67,7 @@ _A_FRAME = " per frame"
 
 
 def _numbers(outputs: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the numbers in a record's outputs: ``people total``, ``tracks a frame``."""
+    """Returns the numbers in a record's outputs: ``people total``, ``tracks per frame``."""
     found: dict[str, float] = {}
     for name, value in outputs.items():
         if not isinstance(value, Mapping):

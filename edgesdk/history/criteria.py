@@ -17,10 +17,11 @@ Cameras = tuple[str, ...]
 
 
 def choose_cameras(config: Config, before: Mapping[str, Cameras]) -> dict[str, Cameras]:
-    """Returns the cameras of each application that has a ``where``: names in the first column.
+    """Returns the cameras of each application that has a ``where``: the names in the query's first
+    column.
 
-    It is asked of the table ``cameras`` (``name``, ``place``) and of the stored results. What
-    cannot be answered, or names no camera, is logged, and the answer is that of *before*.
+    The query runs over the table ``cameras`` (``name``, ``place``) and the stored results. If it
+    fails or names an unknown camera, that is logged and the result in *before* is kept.
     """
     cameras = [(name, camera.place) for name, camera in config.cameras.items()]
     results = Archive(Path(config.history.path)).results() if config.history else []

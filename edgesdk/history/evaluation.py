@@ -22,10 +22,10 @@ from edgesdk.values import Detections
 
 
 class EvaluatedFrame(NamedTuple):
-    """Holds what operators gave for a frame: values by their index; *held* by which gate, if any.
+    """Holds the operators' values for a frame by index, and the gate that *held* it, if any.
 
-    *usual* is the median score of the best thing of each label in the frames before.
-    *regions* has, by operator index, the regions of detectors that run on regions.
+    *usual* is the median score of each label's best detection in the preceding frames. *regions*
+    holds the regions of detectors that run on regions, by operator index.
     """
 
     info: FrameInfo
@@ -43,10 +43,10 @@ class EvaluatedFrame(NamedTuple):
 def evaluate(
     plan: ExecutionPlan, camera: str, folder: Path, rows: NDArray[np.void], moment_ns: int
 ) -> EvaluatedFrame:
-    """Returns the picture nearest to *moment_ns* (UTC) that *plan* looked at, or held.
+    """Evaluates the frame nearest to *moment_ns* (UTC) that *plan* processed or held.
 
-    *rows* are the camera's pictures before and around it, in *folder*, one at least. What was not
-    stored, or needs pixels, has no value.
+    *rows* are the camera's frames before and around it in *folder*, at least one. Operators whose
+    values are not stored, or that need pixels, have no value.
     """
     graph, stored = StageGraph(plan, camera), ValueReader(folder)
     best: dict[str, list[float]] = {}
@@ -108,7 +108,7 @@ def _frames(
 
 
 class _Gates:
-    """Answers for gates, and remembers which one held the frame."""
+    """Supplies gate decisions, and records which gate held the frame."""
 
     def __init__(self, stored: ValueReader) -> None:
         self._stored = stored

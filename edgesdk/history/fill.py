@@ -48,22 +48,23 @@ from edgesdk.runtime.score_heads import ScoreHeads
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.runtime.user_operators import UserOperatorRunner
 
-# Live work that needs more than this share of the devices leaves too little to begin with.
+# No segment is started while live work uses more than this fraction of the devices.
 _BUSY = 0.7
 _SECONDS = 60.0
-# After a live frame was lost, whatever the reason, nobody is helped for so long.
+# After any live frame is lost, no segment is accepted for this long.
 _PAUSE_SECONDS = 10.0
 _LOOK_SECONDS = 0.5
-# Crops that one picture may have waiting.
+# The number of crops that one frame may have queued.
 _CROPS = 64
 
 
 class FillRequest(msgspec.Struct, frozen=True):
-    """Asks for what *app* (``FILE.py:NAME``, without folders) computes on pictures of *camera*.
+    """Requests the values that *app* (``FILE.py:NAME``, without folders) computes on frames of
+    *camera*.
 
-    *rows* are those of SELECTED_ROW, of which the first *lead* are there for gates only; *files*
-    has the video, by hour and number: ``2026-12-17/15/1565248``. *operators* are the ids of what is
-    wanted: where the application is another one here, they differ.
+    *rows* are SELECTED_ROW rows, of which the first *lead* only warm up gates. *files* has the
+    video by hour and number: ``2026-12-17/15/1565248``. *operators* are the requested ids, which
+    differ if this node has a different application of that name.
     """
 
     app: str
@@ -75,8 +76,9 @@ class FillRequest(msgspec.Struct, frozen=True):
 
 
 class FilledValue(msgspec.Struct, frozen=True, array_like=True):
-    """Holds what an operator gave for a frame: packed values with the numbers of what made them, or
-    whether a gate let it pass."""
+    """Holds an operator's result for a frame: packed values with provenance indices, or a gate
+    decision.
+    """
 
     operator: str
     incarnation: int
@@ -87,10 +89,10 @@ class FilledValue(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FillAnswer(msgspec.Struct, frozen=True):
-    """Holds the values of a piece of video; *busy*: there is no room for it now.
+    """Holds the values of a video segment. *busy* means that the node has no capacity for it now.
 
-    *done*: of so many rows behind the lead all is there. Who is busy with live cameras does not get
-    through a piece in the time that it has.
+    *done* is the number of completed rows after the lead. A node that is busy with live cameras may
+    not finish a segment in time.
     """
 
     busy: bool = False
@@ -100,7 +102,7 @@ class FillAnswer(msgspec.Struct, frozen=True):
 
 
 class FillServer:
-    """Answers ``history.fill`` for *node*: one piece at a time. Thread-safe."""
+    """Serves ``history.fill`` for *node*, one segment at a time. Thread-safe."""
 
     def __init__(self, node: Callable[[], Node]) -> None:
         self._node = node
@@ -125,7 +127,9 @@ class FillServer:
             self._lock.release()
 
     def _loses(self, node: Node) -> bool:
-        """Returns whether live cameras have lost frames lately: they have the machine then."""
+        """Returns whether live cameras have lost frames recently, which gives them the
+        whole node.
+        """
         now, counts = time.monotonic(), [channel.counts for channel in node.ledger.channels()]
         lost = sum(one.late + one.dropped for one in counts)
         if lost != self._lost:
@@ -133,7 +137,7 @@ class FillServer:
         return now < self._lost_at + _PAUSE_SECONDS
 
     def _run(self, node: Node, request: FillRequest) -> FillAnswer:
-        # The file may lie elsewhere here; whether it is the same one, the ids tell.
+        # The file may have another path on this node; the ids show whether it is the same.
         files = [entry.app.rpartition(":")[0] for entry in node.config.apps.values()]
         file, _, name = request.app.rpartition(":")
         found = next((one for one in files if Path(one).name == file), None)
@@ -191,8 +195,9 @@ class FillServer:
 
     @staticmethod
     def _load(node: Node, graph: StageGraph) -> bool:
-        """Begins to load what *graph* needs and is not here; returns whether there is any. Raises
-        UsageError where there is no room."""
+        """Starts loading the models that *graph* needs, and returns whether any were missing.
+        Raises UsageError if there is no capacity.
+        """
         manager = node.model_manager
         cards = [stage.planned.model for stage in graph.inferences]
         missing = [card for card in cards if card is not None and card.digest not in manager.models]
@@ -202,8 +207,9 @@ class FillServer:
 
     @contextmanager
     def _ports(self, node: Node, graph: StageGraph) -> Iterator[dict[int, Port]]:
-        """Gives a port for each inference of *graph*, as an archive application: it has what live
-        ones leave."""
+        """Yields a port for each inference of *graph*, as an archive application that uses spare
+        capacity.
+        """
         ports: dict[int, Port] = {}
         try:
             for stage in graph.inferences:
@@ -278,7 +284,8 @@ class _Services:
             self.post([partial(done, outcome)])
 
         request = Request(port.stream, port.model, pictures, deadline_ns, told, port.options)
-        request.origin, request.exact = "archive", port.exact  # told at once, and not counted here
+        # completed immediately, and not counted on this node
+        request.origin, request.exact = "archive", port.exact
         self._node.executor_pool.executor.submit(request)
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
@@ -298,7 +305,7 @@ class _Services:
 
 
 class _Collected(BlankHistory):
-    """Collects what the pipeline wants to be kept, instead of writing it."""
+    """Collects the values that the pipeline stores, instead of writing them."""
 
     def __init__(self) -> None:
         self._values: list[FilledValue] = []
@@ -323,8 +330,9 @@ class _Collected(BlankHistory):
         self._values.append(FilledValue(operator, *frame, value, made_by))
 
     def answer(self, request: FillRequest, taken: int, oldest: FrameInfo | None) -> FillAnswer:
-        """Returns all but what belongs to the lead of *request*, of which *taken* rows were begun,
-        and all before *oldest* have ended."""
+        """Returns the values after the lead of *request*. *taken* rows were started, and all before
+        *oldest* have completed.
+        """
         rows = np.frombuffer(request.rows, SELECTED_ROW)[:taken]
         frames = list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
         if oldest is not None:

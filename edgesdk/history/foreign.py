@@ -39,11 +39,11 @@ class _File(NamedTuple):
 def index_recordings(
     root: Path, state: Path, start_ns: int, end_ns: int, progress: Progress = no_progress
 ) -> Archive | None:
-    """Returns an archive of the recordings under *root* from *start_ns* up to *end_ns*; None if
-    they are this node's own, or nobody's that is known. Raises UsageError where none of that time
-    is there.
+    """Returns an archive of the recordings under *root* from *start_ns* up to *end_ns*.
 
-    *state* is the node's folder for its state. Only hours that are not indexed yet are read.
+    Returns None for edgesdk's own recordings and for an unknown layout. *state* is the node's state
+    directory; only hours not yet indexed there are read. Raises UsageError if the period has no
+    recording.
     """
     if next(Archive(root).hours(), None) is not None:
         return None
@@ -55,7 +55,7 @@ def index_recordings(
     next_of = {one.path: after for one, after in pairwise(files) if one.camera == after.camera}
     wanted = [f for f in files if start_ns - HOUR_NS < f.begins_ns < end_ns]
     archive.root.mkdir(parents=True, exist_ok=True)
-    with locked_folder(archive.root):  # runs side by side share the index
+    with locked_folder(archive.root):  # concurrent runs share the index
         for hour in list(archive.hours()):
             if not any(link.exists() for link in hour.folder.glob("*.mp4")):
                 shutil.rmtree(hour.folder)  # its recordings have been deleted
@@ -90,10 +90,11 @@ def _safe(camera: str) -> str:
 
 
 def _index(camera: Path, file: _File, after: _File | None) -> None:
-    """Links *file* into the folder of its hour, and notes its pictures, unless that was done.
+    """Links *file* into its hour's folder and indexes its frames, unless that is already done.
 
-    *after*: the next one. Names tell whole seconds, so that a file may seem to last beyond the
-    begin of the next: its pictures are moved together then."""
+    *after* is the next file. Names have whole seconds, so a file may appear to overlap the next
+    one; its timestamps are then compressed.
+    """
     import av
 
     folder = hour_folder(camera, file.begins_ns)
@@ -128,7 +129,7 @@ def _index(camera: Path, file: _File, after: _File | None) -> None:
         lasts_ns = times_ns[-1] * len(found) / (len(found) - 1)
         times_ns *= min(1.0, (after.begins_ns - file.begins_ns) / max(lasts_ns, 1.0))
     rows["utc_ns"] = rows["mono_ns"] = file.begins_ns + times_ns.astype(np.int64)
-    rows["sequence"] = rows["utc_ns"] // 1000  # rises, and is the same whenever it is indexed
+    rows["sequence"] = rows["utc_ns"] // 1000  # increasing, and the same whenever it is indexed
     with (folder / FRAMES_FILE).open("ab") as index:
         index.write(rows.tobytes())
     link.symlink_to(file.path.absolute())

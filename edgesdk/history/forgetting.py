@@ -32,16 +32,17 @@ from edgesdk.history.query import forget_packed, packed_frames
 from edgesdk.history.values import FrameKey, delete_values, stored_frames
 from edgesdk.history.verdicts import VERDICTS_FILE, Verdict
 
-# A running node has stored what it made of a frame so long after its capture.
+# A running node has stored a frame's values within this time of its capture.
 _IN_FLIGHT_NS = 2 * SECOND
 
 
 class Erasure(msgspec.Struct, kw_only=True):
-    """Counts what was deleted, or would be.
+    """Counts the data that was or would be deleted.
 
-    *video_bytes* and *frames* are of the video, which goes by whole files: *frames_beyond* of them
-    lie outside the span, from *first_ns* to *last_ns* with it. *values* counts model outputs and
-    gate decisions. *kept* names what edgesdk did not write, in the folders of the span.
+    *video_bytes* and *frames* refer to video, which is deleted in whole files: *frames_beyond* of
+    the frames are outside the span, which they extend to *first_ns* and *last_ns*. *values* counts
+    model outputs and gate decisions. *kept* lists the files in the span's folders that edgesdk did
+    not write.
     """
 
     frames: int = 0
@@ -91,7 +92,7 @@ def forget_span(
 
 
 def log_erasure(camera: str, erasure: Erasure) -> None:
-    """Logs a deletion that was asked for from elsewhere, as retention logs its own."""
+    """Logs a deletion requested by an administrator, as retention logs its own."""
     what = f"{erasure.frames} frames, {erasure.values} model outputs, {erasure.results} results"
     log_deletion(camera, what, (erasure.first_ns, erasure.last_ns), erasure.video_bytes, "forget")
 
@@ -122,7 +123,7 @@ class _Eraser:
         whole = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR_NS <= self._end_ns
         rows = read_rows(hour.folder)
         rows = rows if files.frames else rows[:0]
-        self._erase_video(hour, files, rows, whole)  # first, since it makes room on a full disk
+        self._erase_video(hour, files, rows, whole)  # first, since it frees space on a full disk
         if hour.begins_ns + HOUR_NS <= self._start_ns:
             return
         self._erasure.kept += map(str, files.foreign)
@@ -168,7 +169,8 @@ class _Eraser:
     def _erase_values(self, files: HourFiles, rows: NDArray[np.void], whole: bool) -> None:
         try:
             counts, times = stored_frames(files.values[0])
-        except sqlite3.DatabaseError:  # nothing can be read from it, but a disk editor could
+        # unreadable as a database, but its content could still be recovered
+        except sqlite3.DatabaseError:
             counts, times, whole = {}, {}, True
         if not whole and counts.keys() - times.keys():
             # Release 9540f5f stored no times with them.

@@ -27,7 +27,7 @@ from edgesdk.history.values import KeptValue, write_values
 
 log = logging.getLogger(__name__)
 
-# A gate decides as one that ran through if it saw so much before.
+# The warm-up after which a gate decides as it would in a continuous run.
 _LEAD_NS = 10_000_000_000
 _PIECE_NS = 60_000_000_000
 _BUSY_SECONDS = 2.0
@@ -36,8 +36,9 @@ _MOST_BYTES = 48 << 20
 
 
 class Piece(NamedTuple):
-    """Describes a part of a selection that goes to one node: rows from *lead* to *end* are wanted;
-    those from *first* on are there for gates."""
+    """Describes a segment of a selection for one node. Rows from *lead* to *end* are requested;
+    those from *first* up to *lead* warm up gates.
+    """
 
     first: int
     lead: int
@@ -45,10 +46,11 @@ class Piece(NamedTuple):
 
 
 class Helpers:
-    """Has the pictures of one camera's *selection* (a file of SELECTED_ROW) worked off by *nodes*.
+    """Distributes the frames of one camera's *selection* (a file of SELECTED_ROW) to *nodes*.
 
-    ask(node, request): makes the call, and raises EdgeError. taken(): how many rows this node has
-    taken itself, from the first on. operators: ids of all gates and inferences of *app*.
+    ``ask(node, request)`` makes the call and raises EdgeError. ``taken()`` returns the number of
+    rows that this node has taken from the start. *operators* are the ids of all gates and
+    inferences of *app*.
     """
 
     def __init__(
@@ -63,14 +65,14 @@ class Helpers:
         taken: Callable[[], int],
     ) -> None:
         self.pictures = 0
-        """Those that others have worked off."""
+        """The frames that peers have processed."""
         self._folder, self._app, self._operators = folder, app, list(operators)
         self._ask, self._taken = ask, taken
         self._rows: NDArray[np.void] = np.memmap(selection, SELECTED_ROW, mode="r+")
         self._pieces = deque(_pieces(self._rows))
         self._lock = threading.Lock()
         self._stopping = threading.Event()
-        # Two each: one on its way while the other is worked off.
+        # Two per node: one is transferred while the other is processed.
         self._threads = [
             threading.Thread(target=self._serve, args=(node,), name="helper", daemon=True)
             for node in nodes
@@ -80,7 +82,7 @@ class Helpers:
             thread.start()
 
     def close(self) -> None:
-        """Asks for no more; what is on its way is not waited for."""
+        """Stops sending requests, without waiting for those in flight."""
         self._stopping.set()
 
     def _serve(self, node: Any) -> None:
@@ -110,7 +112,7 @@ class Helpers:
             failures = 0
             done = min(piece.end, piece.lead + answer.done)
             with self._lock:
-                # From here on nobody has to look at them: see RecordingReader.
+                # These frames no longer need decoding: see RecordingReader.
                 self._rows["decode"][piece.lead : done] = False
                 self.pictures += done - piece.lead
             if done < piece.end:
@@ -128,7 +130,7 @@ class Helpers:
             write_values(folder, found, live=False)
 
     def _next(self) -> Piece | None:
-        """Returns the last piece that this node will not come to soon."""
+        """Returns the last segment that this node will not reach soon."""
         with self._lock:
             if not self._pieces:
                 return None
@@ -178,6 +180,6 @@ def _pieces(rows: NDArray[np.void]) -> list[Piece]:
 
 
 def _piece(rows: NDArray[np.void], begin: int, end: int) -> Piece:
-    """Returns the piece of *rows* from *begin* to *end*, with what gates have to see before."""
+    """Returns the segment of *rows* from *begin* to *end*, with the warm-up for gates."""
     since = int(rows["utc_ns"][begin]) - _LEAD_NS
     return Piece(int(np.searchsorted(rows["utc_ns"][:begin], since)), begin, end)

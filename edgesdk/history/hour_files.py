@@ -43,7 +43,9 @@ class HourFiles(NamedTuple):
 
     @property
     def recording(self) -> list[Path]:
-        """Returns what ``keep`` applies to. The index is last: it is the proof of older videos."""
+        """Returns the files that ``keep`` applies to. The index is last, because it identifies
+        older videos as edgesdk's.
+        """
         return [*self.videos, *self.values, *self.frames]
 
 

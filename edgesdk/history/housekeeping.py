@@ -25,7 +25,7 @@ from edgesdk.stores import check_document
 log = logging.getLogger(__name__)
 
 deletions = logging.getLogger("edgesdk.history.deletions")
-"""Has a line for each deletion; shown also by commands that otherwise show only warnings."""
+"""Logs every deletion, even in commands that otherwise show only warnings."""
 deletions.setLevel(logging.INFO)
 
 _CLOCK_FILE = "history-clock.json"
@@ -78,7 +78,9 @@ class Housekeeper:
             write_atomically(self._clock_file, msgspec.json.encode(self._clock.record))
 
     def is_full(self) -> bool:
-        """Returns whether a disk with a folder of this node has less room than ``free`` says."""
+        """Returns whether a disk with a folder of this node has less free space than ``free``
+        requires.
+        """
         with suppress(OSError):
             return any(self._is_full(self._folders.root / name) for name in self._marks)
         return False

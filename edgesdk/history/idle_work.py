@@ -34,8 +34,9 @@ _PICTURES = 600
 
 
 def renew_ladders(root: Path, config: Config) -> None:
-    """Measures the ladders that applications of *config* lack, and those of cameras whose scene has
-    changed, on what the history in *root* has of the last hour."""
+    """Measures the ladders that the applications of *config* lack, and those of cameras whose scene
+    has changed, on the last hour of recordings in *root*.
+    """
     archive, state = Archive(root), state_directory(config.node)
     now = time.time_ns()
     for placement in resolve(config, standing=True).placements:
@@ -59,7 +60,7 @@ def renew_ladders(root: Path, config: Config) -> None:
 
 
 def main() -> None:
-    """Does all of it, for the folder and the configuration on the command line."""
+    """Runs all idle work for the folder and configuration on the command line."""
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     root = Path(sys.argv[1])
     config = msgspec.json.decode(sys.argv[2], type=Config, dec_hook=read_value)

@@ -37,27 +37,28 @@ log = logging.getLogger(__name__)
 
 _LOOK_S = 0.25
 _STRETCH_NS = 2 * SECOND
-# After a pause of so many usual ones nothing is known from the frame before.
+# After a gap of this many frame intervals, the previous result is no longer reused.
 _PAUSE = 4
 _OVERLAP = 0.5
 _FRAMES = (1.0, 0.5, 0.25)
 _SIZES = (0.75, 0.5)
-# What saves less is not worth its loss, nor what finds less than this anybody's while.
+# The minimum saving and the minimum accuracy of a useful rung.
 _SAVES, _LEAST = 0.9, 0.3
 _FEW_THINGS = 20
-# Where a rung's accuracy differs by more on another camera, other models may be worth it there.
+# If a rung's accuracy differs by more than this on another camera, other models may be better
+# there.
 _CONFIRMED = 0.15
-# One in so many pictures tells whether another camera's ladder fits.
+# One frame in this many is used to test whether another camera's ladder fits.
 _FEW = 7
-# By so much a scene differs from the one that was measured: night from day is less.
+# The distance at which a scene counts as changed. Day and night differ by less.
 _CHANGED = 1.0
 
 
 class LadderSearch:
     """Finds the ladders of *application* on *camera*.
 
-    open_node: gives a node that runs an application over some *pictures* of the camera; it is
-    started and stopped here. config: of the machine.
+    *open_node* returns a node that runs an application over a number of the camera's frames; this
+    class starts and stops it. *config* is the machine's configuration.
     """
 
     def __init__(
@@ -76,11 +77,11 @@ class LadderSearch:
         self._known = read_ladders(state_directory(config))
 
     def is_done(self) -> bool:
-        """Returns whether all ladders are known, for the scene and the rate as they are."""
+        """Returns whether all ladders are known for the current scene and frame rate."""
         try:
             seen = self._measured(lambda reference, classes: (), _FEW)
             found = seen.ladders(self._camera, defaultdict(float))
-        except UsageError:  # too little is seen to tell
+        except UsageError:  # too few detections to decide
             return any(camera == self._camera for camera, _ in self._known)
         for operator, now in found.items():
             known = self._known.get((self._camera, operator))
@@ -92,13 +93,16 @@ class LadderSearch:
         return True
 
     def run(self, *, full: bool = False) -> dict[str, Ladder]:
-        """Returns the ladders by the id of the operator that each is for: those of the camera whose
-        scene is most alike, where a few pictures confirm it, else (or *full*) by trying all models.
-        Raises UsageError where too little is seen."""
+        """Returns the ladders by operator id.
+
+        It reuses those of the camera with the most similar scene if a few frames confirm them.
+        Otherwise, or if *full*, it tries all models. Raises UsageError if there are too few
+        detections.
+        """
         known = {k: one for k, one in self._known.items() if one.scene and k[0] != self._camera}
         if known and not full:
             others, work_ms = known_rungs(known, self._registry)
-            with suppress(UsageError):  # too little was found in so few pictures
+            with suppress(UsageError):  # too few detections in this small sample
                 few = self._measured(others, _FEW)
                 learnt = few.ladders(self._camera, work_ms, known)
                 if learnt:
@@ -124,8 +128,7 @@ class LadderSearch:
 
 
 class Excerpt(Archive):
-    """Shows some stretches of a history, spread evenly over the time that is asked for: some
-    *pictures* of each camera in all."""
+    """Exposes evenly spaced excerpts of a history, about *pictures* frames per camera in total."""
 
     def __init__(self, archive: Archive, pictures: int) -> None:
         super().__init__(archive.root)
@@ -151,15 +154,15 @@ class Excerpt(Archive):
 
 
 class Alternatives:
-    """Finds models that could do the work of another one in less time, and what they take.
+    """Finds faster models that could replace another one, and measures their cost.
 
-    Those of the registry that are on this machine, and the model itself with a smaller input. It is
-    called as :data:`~edgesdk.graph.ladders.Others` says; *loader* is used up to :meth:`close`.
+    Candidates are the registry's local models, and the model itself with a smaller input. It
+    implements :data:`~edgesdk.graph.ladders.Others`, and uses *loader* until :meth:`close`.
     """
 
     def __init__(self, registry: ModelRegistry, loader: ModelLoader) -> None:
         self.work_ms: dict[str, float] = {}
-        """Of an inference, by the card's name; of models that were looked at."""
+        """The cost of one inference of each evaluated model, by card name."""
         self._registry = registry
         self._loader = loader
         self._found: dict[tuple[str, tuple[str, ...]], list[str]] = {}
@@ -175,7 +178,7 @@ class Alternatives:
         return self._found[key]
 
     def close(self) -> None:
-        """Unloads what was looked at."""
+        """Unloads the evaluated models."""
         self._loader.close()
 
     def _candidates(self, reference: str, card: ModelCard) -> list[str]:
@@ -209,8 +212,9 @@ class Alternatives:
 def known_rungs(
     known: Mapping[tuple[str, str], Ladder], registry: ModelRegistry
 ) -> tuple[Others, dict[str, float]]:
-    """Returns the models that are in the ladders *known* of other cameras, as
-    :class:`Alternatives` does all that there are, and what each takes, by card."""
+    """Returns the models in other cameras' *known* ladders, in the form of :class:`Alternatives`,
+    and their costs by card.
+    """
 
     def others(reference: str, classes: Sequence[str] | None) -> Sequence[str]:
         name = registry.resolve(reference).name
@@ -222,8 +226,9 @@ def known_rungs(
 
 
 class LadderMeasurement:
-    """Gathers what a :func:`~edgesdk.graph.ladders.comparison` finds in the frames of *node*, and
-    makes ladders of it. Create it before the node starts."""
+    """Collects the detections of a :func:`~edgesdk.graph.ladders.comparison` on *node*, and builds
+    ladders from them. Create it before the node starts.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -245,11 +250,12 @@ class LadderMeasurement:
         work_ms: Mapping[str, float],
         known: Mapping[tuple[str, str], Ladder] | None = None,
     ) -> dict[str, Ladder]:
-        """Returns the ladders of *camera*, by the id of the operator that they are for.
+        """Returns the ladders of *camera* by operator id.
 
-        work_ms: by card. known: ladders by camera and operator, of which the most alike scene's is
-        taken where the pictures confirm it; there are none if one is not. Raises UsageError where
-        too little was found to compare anything with."""
+        *work_ms* is keyed by card. *known* holds ladders by camera and operator: the most similar
+        scene's is used if the frames confirm it, and none are returned if one is not confirmed.
+        Raises UsageError if there are too few detections.
+        """
         plan = self._node.plan
         assert plan is not None
         frames = [frame for _, frame in sorted(self._frames.get(camera, {}).items())]
@@ -324,8 +330,9 @@ def _scene(found: Sequence[Detections], frames: Sequence[_Frame]) -> SceneSummar
 
 
 def _learnt(seen: Ladder, known: Mapping[str, Ladder]) -> Ladder | None:
-    """Returns *seen* as a ladder, whose rungs were learnt from the camera of *known* with the scene
-    most like it; None where these pictures do not confirm what was measured there."""
+    """Returns *seen* as a ladder with the rungs of the most similar camera in *known*, or None if
+    these frames do not confirm them.
+    """
     assert seen.scene is not None
     scenes = {camera: one.scene for camera, one in known.items() if one.scene is not None}
     if not scenes:
@@ -340,7 +347,7 @@ def _learnt(seen: Ladder, known: Mapping[str, Ladder]) -> Ladder | None:
 
 
 def _useful(measured: Sequence[MeasuredRung]) -> tuple[MeasuredRung, ...]:
-    """Returns those than which no other is both cheaper and as accurate, the best first."""
+    """Returns the Pareto front of cost and accuracy, most accurate first."""
     first, *others = measured
     kept = [first]
     for rung in sorted(others, key=lambda rung: (-rung.accuracy, rung.work_ms)):
@@ -350,7 +357,9 @@ def _useful(measured: Sequence[MeasuredRung]) -> tuple[MeasuredRung, ...]:
 
 
 def _held(values: Sequence[Detections], share: float, begins: Sequence[bool]) -> list[Detections]:
-    """Returns what is known at each frame where only a *share* of them is looked at."""
+    """Returns each frame's result if only a *share* of the frames is processed and the
+    rest repeat.
+    """
     known: list[Detections] = []
     turn = 0.0
     for value, begin in zip(values, begins, strict=True):
@@ -361,13 +370,13 @@ def _held(values: Sequence[Detections], share: float, begins: Sequence[bool]) ->
 
 
 def _f1(best: Sequence[Detections], other: Sequence[Detections]) -> float:
-    """Returns 2 matches / (things in *best* + things in *other*)."""
+    """Returns 2 matches / (detections in *best* + detections in *other*)."""
     matches = sum(itertools.starmap(_matches, zip(best, other, strict=True)))
     return 2 * matches / max(1, sum(map(len, best)) + sum(map(len, other)))
 
 
 def _matches(one: Detections, other: Detections) -> int:
-    """Counts the pairs of one class that overlap by half, each thing in one pair at most."""
+    """Counts one-to-one matches of the same class with an IoU of at least 0.5."""
     if not len(one) or not len(other):
         return 0
     a, b = one.boxes[:, None], other.boxes[None]

@@ -35,12 +35,12 @@ from edgesdk.stores import mark_folder
 
 log = logging.getLogger(__name__)
 
-# Results of an hour may come so long after it.
+# Results can arrive this long after their hour has ended.
 _LATE_NS = 600_000_000_000
 _PACKED = 24
 _TEND_SECONDS, _SWEEP_SECONDS = 10.0, 300.0
 _DISK_SECONDS, _CLOSE_SECONDS = 8.0, 1.0
-# Idle work begins so long after the start, and then so often.
+# The delay before the first idle work, and its interval.
 _FIRST_SECONDS, _WORK_SECONDS = 600.0, 3600.0
 # `-m` would put the working directory first in the path.
 _IDLE_WORK = (
@@ -114,7 +114,7 @@ class LiveHistory(BlankHistory):
         return {name: str(folder) for name in ready if (folder := self._folders.known(name))}
 
     def apply(self, config: Config, folders: Mapping[str, str]) -> None:
-        """Goes over to the periods of *config*, and records to the *folders* of :meth:`prepare`."""
+        """Applies the periods of *config*, and records to the *folders* from :meth:`prepare`."""
         self._folders.settings, self._recorded = self._settings_of(config), folders
         if self._follows(config):
             self._config = config
@@ -153,7 +153,7 @@ class LiveHistory(BlankHistory):
             self._writer.keep_gate(camera, operator, info, passed)
 
     def close(self) -> None:
-        """Writes what waits, as far as the disk allows in a second. Idempotent."""
+        """Flushes pending data for up to a second. Idempotent."""
         self._closed, until = True, time.monotonic() + _CLOSE_SECONDS
         self._changed.set()
         self._writer.close(_CLOSE_SECONDS)
@@ -200,7 +200,7 @@ class LiveHistory(BlankHistory):
         try:
             mark_folder(self.root, HISTORY_VERSION, HistoryError)
         except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # retention will make room
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # retention will free space
                 raise
 
     def _look_up(self, camera: str, recorded: bool) -> None:
@@ -251,7 +251,7 @@ class LiveHistory(BlankHistory):
         return subprocess.Popen([sys.executable, "-c", OF_ITS_OWN, *map(str, folders[:_PACKED])])
 
     def _work(self) -> subprocess.Popen[bytes]:
-        """Starts :mod:`edgesdk.history.idle_work`, which is told no address of a camera."""
+        """Starts :mod:`edgesdk.history.idle_work`, without any camera URI."""
         # A folder with another name than its camera's is left out: that name is another node's.
         cameras = [name for name, folder in self._recorded.items() if Path(folder).name == name]
         said = Config(
@@ -276,10 +276,10 @@ _NOTE = "history.json"
 
 
 class HistoryNote(msgspec.Struct):
-    """Tells later commands on this machine where the past is, and which applications made it.
+    """Records the history's location and applications, for later commands on this machine.
 
-    *bundle* and *listen* are those of the node's [cluster]; members may see what cameras of
-    *shared* have recorded. *owner* is the id that marks the node's folders.
+    *bundle* and *listen* come from the node's [cluster]. Peers may access the recordings of the
+    cameras in *shared*. *owner* is the id that marks the node's folders.
     """
 
     path: str
@@ -291,8 +291,7 @@ class HistoryNote(msgspec.Struct):
 
 
 def read_note(config: Config) -> HistoryNote | None:
-    """Returns what the node that kept the past of this machine left for others; None if none
-    did."""
+    """Returns the note left by the last node with a history on this machine, or None."""
     try:
         data = (state_directory(config.node) / _NOTE).read_bytes()
         return msgspec.json.decode(data, type=HistoryNote)
@@ -301,8 +300,9 @@ def read_note(config: Config) -> HistoryNote | None:
 
 
 def kept_applications(config: Config) -> list[str]:
-    """Returns the applications of *config*, or of the node that kept the past of this machine.
-    Raises UsageError where there are none."""
+    """Returns the applications of *config*, or of the last node with a history on this machine.
+    Raises UsageError if there are none.
+    """
     note = read_note(config)
     found = [app.app for app in config.apps.values()] or (note.apps if note else [])
     if not found:
@@ -311,9 +311,11 @@ def kept_applications(config: Config) -> list[str]:
 
 
 def history_root(config: Config, given: Path | None = None) -> Path:
-    """Returns the folder of the past: *given*, or as *config* says, or that of the node that kept
-    one last on this machine. Raises UsageError where there is none, and HistoryError where it has
-    a newer format."""
+    """Returns the history folder: *given*, the one in *config*, or the last one used on this
+    machine.
+
+    Raises UsageError if there is none, and HistoryError if it has a newer format.
+    """
     if given is not None or config.history is not None:
         root = given or Path(config.history.path if config.history else "")
     else:
@@ -332,7 +334,9 @@ def history_root(config: Config, given: Path | None = None) -> Path:
 
 
 def _leave_note(config: Config, found: HistoryNote) -> None:
-    """Writes the note where this node's state is, and where commands without --config look."""
+    """Writes the note to this node's state directory, and to the default one for commands without
+    --config.
+    """
     own, default = state_directory(config.node), state_directory(NodeConfig())
     own.mkdir(parents=True, exist_ok=True)
     (own / _NOTE).write_bytes(msgspec.json.encode(found))

@@ -38,9 +38,9 @@ _Period = Annotated[int, msgspec.Meta(gt=0)]
 class FolderMark(msgspec.Struct, frozen=True, kw_only=True):
     """Maps the file ``.owner.json`` of a camera's folder.
 
-    *owner* is the node's stored id; *node* its name then, for people. *folder* is the folder's own
-    name: a copy under another name belongs to whoever made it. *keep_ns* is None where no period
-    was ever set for the video.
+    *owner* is the node's stored id; *node* its name at the time, for messages. *folder* is the
+    folder's own name: a copy under another name belongs to whoever made it. *keep_ns* is None where
+    no period was ever set for the video.
     """
 
     schema: int = HISTORY_VERSION
@@ -57,10 +57,8 @@ class FolderMark(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RetentionSettings(NamedTuple):
-    """Holds what the configuration says now.
-
-    *keep_ns* has every configured camera; None where it is not recorded. *results_ns* is None where
-    the configuration names no period.
+    """Holds the currently configured retention settings. *keep_ns* has every configured camera,
+    with None if it is not recorded. *results_ns* is None if no period is configured.
     """
 
     keep_ns: Mapping[str, int | None]
@@ -129,7 +127,8 @@ class CameraFolders:
         self._node = node
         self._lock = threading.RLock()
         self._folders: dict[str, Path] = {}
-        # A full disk takes no mark, and must not stop the free rule from making room.
+        # A mark cannot be written to a full disk, which must not stop the free rule from freeing
+        # space.
         self._unsaved: dict[Path, FolderMark] = {}
 
     def known(self, camera: str) -> Path | None:

@@ -19,7 +19,7 @@ from edgesdk.history.verdicts import Verdict, export_coco, keep_verdict, read_ve
 from edgesdk.values import Detections
 
 _STEPS = 240
-# Trackers need the frames before the one that is looked at.
+# Trackers need the frames before the requested one.
 _BEFORE_NS, _AFTER_NS = 10_000_000_000, 2_000_000_000
 
 
@@ -32,7 +32,7 @@ class PastPage:
         self._plan = plan
 
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
-        """Returns when there is video of each camera, and how much was found, step by step."""
+        """Returns each camera's recorded periods, and its detection counts per time step."""
         step_ns = max(1, (end_ns - start_ns) // _STEPS)
         found: dict[str, list[list[int]]] = {}
         note = ""
@@ -57,7 +57,7 @@ class PastPage:
         return {"step_ms": step_ns / 1e6, "cameras": cameras, "note": note}
 
     def picture(self, camera: str, utc_ns: int) -> bytes | None:
-        """Returns the picture nearest to *utc_ns* as a JPEG. Raises CaptureError."""
+        """Returns the frame nearest to *utc_ns* as a JPEG. Raises CaptureError."""
         rows = self._near(camera, utc_ns)
         if not len(rows):
             return None
@@ -65,7 +65,7 @@ class PastPage:
         return jpeg_of(self._archive.root / camera, row)
 
     def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
-        """Returns what operators gave for the picture nearest to *utc_ns* that they looked at."""
+        """Returns the operators' outputs for the processed frame nearest to *utc_ns*."""
         rows = self._near(camera, utc_ns)
         if not len(rows):
             return None
@@ -106,8 +106,9 @@ class PastPage:
         }
 
     def judge(self, said: bytes) -> None:
-        """Keeps a verdict, JSON of :class:`~edgesdk.history.verdicts.Verdict`. Raises
-        UsageError."""
+        """Stores an annotation, given as JSON of :class:`~edgesdk.history.verdicts.Verdict`. Raises
+        UsageError.
+        """
         try:
             verdict = msgspec.json.decode(said, type=Verdict, strict=False)
         except msgspec.MsgspecError as error:
@@ -119,7 +120,7 @@ class PastPage:
         keep_verdict(self._archive.root, verdict)
 
     def export(self) -> bytes:
-        """Returns all verdicts with their pictures, as a ZIP archive of COCO's form."""
+        """Returns all annotations and their images as a ZIP archive in COCO format."""
         with tempfile.TemporaryFile() as made:
             export_coco(self._archive.root, read_verdicts(self._archive.verdicts()), made)
             made.seek(0)
@@ -131,7 +132,7 @@ class PastPage:
         return {"columns": found.columns, "rows": found.rows}
 
     def _near(self, camera: str, utc_ns: int) -> Any:
-        """Returns the pictures around the one that is nearest to *utc_ns*, however far it is."""
+        """Returns the frames around the one nearest to *utc_ns*, at any distance."""
         there = camera in self._archive.cameras()
         at = self._archive.nearest(camera, utc_ns) if there else None
         if at is None:

@@ -31,7 +31,7 @@ from edgesdk.runtime.pipeline_stages import Stage, StageGraph
 from edgesdk.runtime.score_heads import is_rescored
 from edgesdk.runtime.stored_values import EXACT
 
-# What it takes to decode a picture and look at it, when to pass one over takes 1.
+# The cost of decoding and processing a frame, relative to skipping one.
 _DECODED = 20
 _DAY_NS = 24 * HOUR_NS
 _SOON_NS = 10_000_000_000
@@ -51,13 +51,15 @@ def node_of_the_past(
     complete: bool = True,
     progress: Progress = no_progress,
 ) -> Iterator[Node]:
-    """Gives a node that runs *apps* over what *cameras* saw from *start_ns* up to *end_ns*
-    (nanoseconds since 1970); all cameras of *archive* where none are named. quick: over the key
-    frames alone. complete: also over pictures that live runs did not come to, among
-    others that they looked at.
+    """Yields a node that runs *apps* over the recordings of *cameras* from *start_ns* up to
+    *end_ns*.
 
-    Start it, wait for its end, and stop it, as any other; :func:`share_done` tells how far it is.
-    Raises UsageError where nothing is kept of that time, and what :class:`Node` raises.
+    Times are nanoseconds since 1970. Without *cameras*, all cameras of *archive* are used. *quick*
+    processes only key frames. *complete* also processes the frames that live runs missed between
+    processed ones.
+
+    Start, await and stop it like any other node; :func:`share_done` reports its progress. Raises
+    UsageError if the period has no recording, and the errors of :class:`Node`.
     """
     known = archive.cameras()
     for camera in cameras:
@@ -98,7 +100,7 @@ def node_of_the_past(
 
 
 def share_done(node: Node) -> float:
-    """Returns how much of its work a node of the past has done, 0 to 1."""
+    """Returns the progress of a run over recordings, from 0 to 1."""
     history = node.inference.history
     assert isinstance(history, PastHistory)
     frames = {name: view.frames for name, view in node.snapshot().cameras.items()}
@@ -112,9 +114,11 @@ class _GateNotStored(Exception):
 
 
 class _Gates:
-    """Answers for a camera's gates, as the pipeline asks. Without a *stored* decision a frame
-    passes, and :attr:`asked` says that it has to be looked at; *all_stored*: that raises.
-    :attr:`decided`: a live run stored one."""
+    """Supplies a camera's gate decisions to the pipeline.
+
+    Without a *stored* decision, a frame passes and :attr:`asked` marks it for processing; with
+    *all_stored*, that raises instead. :attr:`decided` is set if a live run stored a decision.
+    """
 
     def __init__(self, stored: ValueReader | None, *, all_stored: bool) -> None:
         self._stored, self._all_stored = stored, all_stored
@@ -133,8 +137,9 @@ class _Gates:
 
 
 def _quick_ones(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]:
-    """Returns the pictures that a first answer takes: those that somebody has looked at, and the
-    key frames of files in which there are none."""
+    """Returns the frames for a quick run: those already processed, and the key frames of files that
+    have none.
+    """
     known = values.known(rows)
     files = rows["utc_ns"] // HOUR_NS * 10**7 + rows["file_ms"]
     keys: NDArray[np.bool_] = rows["key"] & ~np.isin(files, files[known])
@@ -143,7 +148,7 @@ def _quick_ones(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]
 
 
 class _Selection:
-    """Chooses the pictures of one camera that a run over the past has to go through."""
+    """Selects the frames of one camera for a run over recordings."""
 
     def __init__(
         self, plan: ExecutionPlan, camera: str, archive: Archive, *, quick: bool, complete: bool
@@ -151,17 +156,17 @@ class _Selection:
         self._plan, self._camera, self._archive, self._quick = plan, camera, archive, quick
         self._complete = complete
         self.left_out = 0
-        """Pictures that a live run should have looked at, and did not."""
+        """Frames that a live run should have processed, but missed."""
 
     def write(
         self, file: Path, start_ns: int, end_ns: int, tell: Callable[[float], None]
     ) -> frozenset[str]:
-        """Writes the rows (SELECTED_ROW) to *file*, with ``decode`` set where somebody has to look
-        at the pixels. Returns the gates whose decisions are stored for all of them.
+        """Writes the rows (SELECTED_ROW) to *file*, with ``decode`` set where pixels are needed.
+        Returns the gates whose decisions are stored for all rows.
 
-        A gate that did not see all of the frames looks at all of them again: what it decides
-        depends on those before. Unless the run is *complete*, the last seconds of a live run that
-        was killed are no reason for that.
+        A gate that missed some frames reprocesses all of them, because its decisions depend on
+        earlier frames. Unless the run is *complete*, the last seconds of a killed live run do not
+        count as missed.
         """
         graph = StageGraph(self._plan, self._camera)
         gates = frozenset(s.planned.id for s in graph.stages.values() if s.planned.kind == "gate")
@@ -175,7 +180,7 @@ class _Selection:
                     asks = _Gates(
                         values if known else None, all_stored=known and self._complete and not quick
                     )
-                    # A day at a time: a week of a camera has fifteen million pictures.
+                    # A day at a time: a week of a camera has fifteen million frames.
                     for begin in range(start_ns, end_ns, _DAY_NS):
                         rows = self._archive.pictures(
                             self._camera, begin, min(end_ns, begin + _DAY_NS)
@@ -220,14 +225,15 @@ class _Selection:
             )
             undecided[number], decided[number] = gates.asked, gates.decided
             missed[number] = bool(known) and not any(known.values())
-            # Another run over the recordings may sample them otherwise, or not have ended yet.
+            # Another run over the recordings may sample them differently, or not have ended yet.
             seen[number] = any(
                 has
                 and not values.is_replayed(graph.stages[i].planned.id, frame, info.capture_utc_ns)
                 for i, has in known.items()
             )
         if all_stored and not self._complete and not self._quick:
-            # Incarnations are moved apart: a restarted node says nothing of the time before.
+            # Incarnations are spaced apart, so that frames after a restart are not neighbours of
+            # those before.
             rank = np.unique(rows["incarnation"], return_inverse=True)[1]
             at = rows["utc_ns"] + rank * _SOON_NS
             by_gates, by_models = _gaps(decided, at), _gaps(seen, at)

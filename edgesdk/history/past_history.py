@@ -12,19 +12,21 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.blank_history import BlankHistory
 from edgesdk.history.values import StoredValue, ValueReader, ValueWriter
 
-# Frames of one camera that are under way together, at most.
+# The maximum number of one camera's frames in flight.
 _UNDER_WAY = 64
 # Such a run has no deadline, and what it computed should not be lost.
 _CLOSE_SECONDS = 15.0
 
 
 class PastHistory(BlankHistory):
-    """Gives a run over the past the values that are stored, and keeps those that it computes.
+    """Supplies stored values to a run over recordings, and stores the values that it computes.
 
-    ``gates``: by camera, the gates whose decisions are all stored. ``work``: by camera, what the
-    pictures up to each one take. ``rows``: by camera, its selection, of which others may work off
-    a part meanwhile. ``taken`` counts the values that needed no inference, ``left_out`` the
-    pictures that live runs did not come to and that are not looked at now.
+    Attributes:
+        gates: By camera, the gates whose decisions are all stored.
+        work: By camera, the cumulative cost up to each frame.
+        rows: By camera, its selection, part of which peers may process concurrently.
+        taken: The number of values that needed no inference.
+        left_out: The number of frames that live runs missed and that this run skips.
     """
 
     def __init__(self, root: Path) -> None:
@@ -35,12 +37,12 @@ class PastHistory(BlankHistory):
         self._at: dict[str, int] = {}
         self._root = root
         self._writer = ValueWriter(self.folder, live=False)
-        # A run that is broken off goes on where it was.
+        # An interrupted run resumes where it stopped.
         self.keep, self.keep_gate = self._writer.keep, self._writer.keep_gate
         self._readers: dict[str, ValueReader] = {}
 
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
-        """Returns what *operator* made of the *count* pictures of a frame; None if nobody knows."""
+        """Returns the stored values of *operator* for the *count* images of a frame, or None."""
         frame = info.incarnation, info.sequence
         found = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
         self.taken += found is not None
@@ -50,29 +52,29 @@ class PastHistory(BlankHistory):
         return found
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
-        """Returns whether a gate let a frame pass; None if it has to look."""
+        """Returns whether a gate passed a frame; None if that is not stored."""
         if operator not in self.gates.get(camera, ()) and not self._is_blank(camera, info):
             return None
         frame = info.incarnation, info.sequence
         return self._reader(camera).gate(operator, frame, info.capture_utc_ns)
 
     def close(self) -> None:
-        """Writes what waits, and closes what was read. Idempotent."""
+        """Flushes pending values, and closes the readers. Idempotent."""
         self._writer.close(_CLOSE_SECONDS)
         for reader in self._readers.values():
             reader.close()
 
     def folder(self, camera: str) -> Path:
-        """Returns where the past of *camera* is."""
+        """Returns the history folder of *camera*."""
         return self._root / camera
 
     def _is_blank(self, camera: str, info: FrameInfo) -> bool:
-        """Returns whether the picture was not decoded: all that is asked of it is stored."""
+        """Returns whether the frame was not decoded, because all of its values are stored."""
         rows = self.rows.get(camera)
         if rows is None:
             return False
         frame = info.incarnation, info.sequence
-        # They come in order, but for those that wait for an earlier stage.
+        # Frames arrive in order, except those that wait for an earlier stage.
         for at in range(max(0, self._at.get(camera, 0) - _UNDER_WAY), len(rows)):
             if (rows[at]["incarnation"], rows[at]["sequence"]) == frame:
                 self._at[camera] = at

@@ -15,8 +15,9 @@ from edgesdk.errors import CaptureError
 
 
 def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
-    """Returns the BGR pixels of the picture of *row* (SELECTED_ROW), which lies in the folder
-    *camera*. Raises CaptureError where it cannot be read any more."""
+    """Returns the BGR pixels of the frame in *row* (SELECTED_ROW), from the folder *camera*. Raises
+    CaptureError if it can no longer be read.
+    """
     import av
 
     path = camera / row["hour"].decode() / video_name(int(row["file_ms"]))
@@ -24,7 +25,8 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
     try:
         with av.open(str(path)) as video:
             stream = video.streams.video[0]
-            # The file has no index: packets are read from its begin, and decoded from the last key.
+            # The file has no index: packets are read from its start, and decoded from the last key
+            # frame.
             needed: list[Any] = []
             for packet in video.demux(stream):
                 if packet.is_keyframe:
@@ -45,7 +47,7 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
 
 
 def jpeg_of(camera: Path, row: np.void, quality: int = 85) -> bytes:
-    """Returns the picture of *row* as a JPEG. Raises CaptureError, as :func:`pixels_of`."""
+    """Returns the frame of *row* as a JPEG. Raises CaptureError, as :func:`pixels_of`."""
     import cv2
 
     done, data = cv2.imencode(".jpg", pixels_of(camera, row), (cv2.IMWRITE_JPEG_QUALITY, quality))

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     import duckdb
 
 MOST_ROWS = 10_000
-"""That :func:`ask` returns."""
+"""The maximum number of rows that :func:`ask` returns."""
 
-# What DuckDB would guess from what it saw: wrong after a quiet night, when every list was empty.
+# Explicit types: DuckDB's inference fails after a quiet night, when every list was empty.
 _ITEM = {
     "box": "DOUBLE[]",
     "score": "DOUBLE",
@@ -59,7 +59,7 @@ _COLUMNS = {
     "timings_ns": "JSON",
 }
 _PLAIN = ("id", "camera", "incarnation", "sequence", "state", "reason", "width", "height")
-# Lines that are looked at to learn an application's outputs: so many, spread over each file.
+# The number of lines, spread over each file, that are sampled to find an application's outputs.
 _SAMPLES = 16
 _SAMPLE_BYTES = 1 << 16
 _FILES = 64
@@ -69,7 +69,7 @@ OF_ITS_OWN = (
     "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.history.query import main; main()"
 )
-"""Runs :func:`main` in a process of its own, which gives its memory back."""
+"""Runs :func:`main` in a separate process, so that its memory is released afterwards."""
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -111,16 +111,17 @@ class ResultTables:
             self._database.execute(setting)
 
     def query(self, sql: str) -> QueryResult:
-        """Returns the answer to one SELECT. Raises UsageError for anything else, and with DuckDB's
-        own words where *sql* is wrong."""
+        """Runs one SELECT. Raises UsageError for any other statement, and with DuckDB's message if
+        *sql* is invalid.
+        """
         if "sightings" in sql and "sightings" not in self.names:
             self._add_sightings()
         return _selected(self._database, sql, self.names)
 
     def _add_sightings(self) -> None:
-        """Adds a table with a row for each time that somebody with an identity was in a view."""
+        """Adds a table with one row per appearance of an identity in a view."""
         parts = [
-            # A young track may turn out to be somebody else: then it has been all along.
+            # A young track's identity may be revised, and the revision applies retroactively.
             "SELECT camera, time, incarnation, track_id, arg_max(identity, time) OVER ("
             "PARTITION BY camera, incarnation, track_id ORDER BY time "
             "RANGE BETWEEN CURRENT ROW AND INTERVAL 30 SECONDS FOLLOWING) AS identity FROM ("
@@ -141,15 +142,16 @@ class ResultTables:
         )
 
     def _found(self) -> Iterator[tuple[str, str, str]]:
-        """Yields application, output and type of each output that has found things."""
+        """Yields application, output and type of each output that holds detections."""
         for app in self.names:
             for name, kind, *_ in self._database.execute(f"DESCRIBE {_name(app)}").fetchall():
                 if str(kind).startswith("STRUCT(items "):
                     yield app, name, str(kind)
 
     def most_found(self, start_ns: int, step_ns: int) -> Iterator[list[Any]]:
-        """Yields camera, step, the most things that any output had at once in that step, and when,
-        in milliseconds."""
+        """Yields camera, step, the most objects that any output had at once in that step, and when,
+        in milliseconds.
+        """
         parts = [
             f"SELECT camera, time, len({_name(output)}.items) AS n FROM {_name(app)}"
             for app, output, _ in self._found()
@@ -167,7 +169,7 @@ class ResultTables:
         parts = []
         if lines:
             parts.append(_select(app, lines))
-        # Equal columns together: to look into each file first takes memory and time.
+        # Group files with equal columns: inspecting each file first takes memory and time.
         by_columns: dict[str, list[str]] = {}
         for file in packed:
             columns = file.stem.rpartition(".")[2]
@@ -179,7 +181,8 @@ class ResultTables:
 
 def lacks_results(reason: str) -> bool:
     """Returns whether a node that refused a query for *reason* has nothing to add to the answer: it
-    stores no results, or none of that application. Nodes of every release say so in these words."""
+    stores no results, or none of that application. Nodes of every release use exactly these words.
+    """
     known = "keeps no results|no results are stored yet|Catalog Error: Table with name"
     return re.search(known, reason) is not None
 
@@ -219,8 +222,8 @@ def _selected(database: duckdb.DuckDBPyConnection, sql: str, tables: list[str]) 
 
 
 def pack_hour(folder: Path) -> int:
-    """Turns the results of an hour that has ended into Parquet: a tenth of the bytes, and answered
-    thirty times sooner. Returns how many files were packed.
+    """Turns the results of an hour that has ended into Parquet: a tenth of the bytes, and queried
+    thirty times faster. Returns how many files were packed.
 
     Each is written aside and renamed, so that a killed process leaves the results as they were; its
     name tells which columns it has: ``people.5b20a39a.parquet``.
@@ -283,7 +286,9 @@ def packed_frames(file: Path) -> Iterator[tuple[tuple[int, int], int]]:
 
 
 class _Question(msgspec.Struct):
-    """Asks another process: *sql*, or how much was found in each *step_ns* since *start_ns*."""
+    """Is a request to the query process: *sql*, or detection counts per *step_ns* since
+    *start_ns*.
+    """
 
     files: list[str]
     sql: str = ""
@@ -306,11 +311,11 @@ def ask(
     step_ns: int = 0,
     cameras: Sequence[tuple[str, str]] = (),
 ) -> QueryResult:
-    """Returns the answer to *sql* over *files*, found by a process of its own: a node keeps its
-    memory, and its time. Values are JSON's; there are ten thousand rows at most.
+    """Runs *sql* over *files* in a separate process, to protect the node's memory and CPU time.
 
-    Without *sql* the rows are camera, number of the step, the most things that any output had at
-    once in it, and when (milliseconds). Raises UsageError, also after a minute without an answer.
+    Values are JSON-compatible, with at most ten thousand rows. Without *sql*, the rows are camera,
+    step number, the highest object count of any output in that step, and its time in milliseconds.
+    Raises UsageError, also after a timeout of one minute.
     """
     question = _Question([str(file) for file in files], sql, start_ns, step_ns, list(cameras))
     try:
@@ -349,7 +354,7 @@ def main() -> None:
     """Packs the hours whose folders the command line names; without one, answers the question on
     standard input."""
     for folder in sys.argv[1:]:
-        with suppress(FileNotFoundError):  # retention was quicker
+        with suppress(FileNotFoundError):  # retention deleted it first
             pack_hour(Path(folder))
     if not sys.argv[1:]:
         question = msgspec.json.decode(sys.stdin.buffer.read(), type=_Question)
@@ -366,7 +371,8 @@ def _connect() -> duckdb.DuckDBPyConnection:
         ) from None
     database = duckdb.connect()
     database.execute("SET threads=2; SET memory_limit='1GB'; SET preserve_insertion_order=false")
-    # Or large sorts would fill the disk, and queries read what is in .tmp of the working directory.
+    # Otherwise large sorts would fill the disk, and queries could read .tmp in the working
+    # directory.
     database.execute("SET temp_directory=''")
     return database
 
@@ -388,8 +394,7 @@ def _select(app: str, files: Sequence[Path]) -> str:
 
 
 def _column(output: str) -> str:
-    """Returns the column of an output; one that is called as a column of all records gets a
-    ``_``."""
+    """Returns an output's column name, with a ``_`` added if it clashes with a standard column."""
     taken = {"time", "provenance", "timings_ns", *_PLAIN}
     return f"{output}_" if output in taken else output
 
@@ -434,7 +439,7 @@ def _kind(value: Any) -> str:
 
 
 def _samples(file: Path) -> Iterator[dict[str, Any]]:
-    """Yields some records of a file, from its begin to its end."""
+    """Yields sample records from throughout a file."""
     size = file.stat().st_size
     with file.open("rb") as stream:
         for part in range(_SAMPLES):

@@ -20,9 +20,9 @@ class QueryRequest(msgspec.Struct, frozen=True):
 
 
 class ForgetRequest(msgspec.Struct, frozen=True):
-    """Has all deleted that is kept of *camera* from *start_ns* up to *end_ns*.
+    """Requests the deletion of all data of *camera* from *start_ns* up to *end_ns*.
 
-    *details*: answer with an Erasure; release 9540f5f asks for, and gives, two counts.
+    With *details* the response is an Erasure. Release 9540f5f requests and returns two counts.
     """
 
     camera: str
@@ -33,7 +33,8 @@ class ForgetRequest(msgspec.Struct, frozen=True):
 
 def answer_query(root: str | None, body: Any) -> Any:
     """Returns ``columns`` and ``rows`` for a QueryRequest about the history in *root*. Raises
-    UsageError, also where nothing is kept, and WireError."""
+    UsageError, also where nothing is stored, and WireError.
+    """
     sql = _read(body, QueryRequest).sql
     if root is None:
         raise UsageError("this node keeps no results")
@@ -43,8 +44,9 @@ def answer_query(root: str | None, body: Any) -> Any:
 
 
 def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
-    """Does what a ForgetRequest says, or in a *dry_run* only counts. Raises WireError,
-    HistoryError and UsageError."""
+    """Executes a ForgetRequest, or in a *dry_run* only counts. Raises WireError, HistoryError and
+    UsageError.
+    """
     request = _read(body, ForgetRequest)
     erasure = Erasure()
     if root is not None:

@@ -39,7 +39,7 @@ class _HourFiles(RecordWriter):
         return str(hour_folder(Path(record.camera), record.captured.utc_ns) / f"{record.app}.jsonl")
 
     def encode(self, record: Record) -> bytes:
-        """Leaves pictures out: they are made again from the video, which takes less room."""
+        """Omits images, which can be recreated from the smaller video."""
         assert isinstance(record, ResultRecord)
         if record.outputs:
             outputs = map_pictures(record.outputs, lambda name, picture: None)
@@ -59,7 +59,7 @@ class _HourFiles(RecordWriter):
         return report
 
     def _append(self, route: str, lines: Sequence[OutboxEntry]) -> list[int]:
-        """Holds no file open in between: retention may delete it, and expects its room back."""
+        """Keeps no file open between calls, so that retention can reclaim its space."""
         camera, _, name = route.partition("/")
         try:
             path = self._folder_of(camera) / name

@@ -18,9 +18,9 @@ _OVERHANG_NS = 60 * SECOND
 
 
 class Expiry(NamedTuple):
-    """Says that a part of an *hour* has outlived *period_ns*.
+    """Reports that part of an *hour* is older than *period_ns*.
 
-    The rule ``keep`` takes video, its index and model outputs; ``results`` takes results and
+    The rule ``keep`` deletes video, its index and model outputs. ``results`` deletes results and
     annotations.
     """
 
@@ -30,9 +30,10 @@ class Expiry(NamedTuple):
 
 
 class RetentionPlan(NamedTuple):
-    """Lists what is *expired*, and the hours that ``free`` may take, each the oldest first.
+    """Lists the *expired* data, and the hours that ``free`` may delete, each oldest first.
 
-    *finished* hours go whole. *unfinished* ones may still be written, and go file by file.
+    *finished* hours are deleted whole. *unfinished* ones may still be written, and are deleted file
+    by file.
     """
 
     expired: list[Expiry]
@@ -55,7 +56,7 @@ def plan_retention(
             plan.expired.append(Expiry(hour, "keep", mark.keep_ns))
         else:
             (plan.finished if age_ns > 0 else plan.unfinished).append(hour)
-        # Results outlast the video that they are of.
+        # Results outlast their video.
         results_ns = max(mark.results_ns, mark.keep_ns or 0)
         if age_ns > results_ns:
             plan.expired.append(Expiry(hour, "results", results_ns))

@@ -16,7 +16,7 @@ _SPANS = 256
 
 
 class ClockSpan(msgspec.Struct):
-    """Says that what is dated *first_ns* to *last_ns* was recorded *error_ns* later than that."""
+    """Records that data dated *first_ns* to *last_ns* was actually recorded *error_ns* later."""
 
     first_ns: int
     last_ns: int
@@ -73,7 +73,7 @@ class RetentionClock:
         return ClockRecord(late[-_SPANS:], self._ahead_ns, self._jumped_ns)
 
     def age_ns(self, begins_ns: int, ends_ns: int) -> int:
-        """Returns the least age of what is dated *begins_ns* to *ends_ns*, at the last reading."""
+        """Returns the minimum age of data dated *begins_ns* to *ends_ns*, at the last reading."""
         errors = [
             span.error_ns
             for span in (*self._earlier, *self._spans)

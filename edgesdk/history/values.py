@@ -54,7 +54,7 @@ CREATE TABLE IF NOT EXISTS replayed(
     operator TEXT, incarnation INTEGER, sequence INTEGER,
     PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
 """
-# Of values that wait to be written; beyond it new ones are not kept, and counted.
+# The limit on values waiting to be written. Further ones are dropped and counted.
 _WAITING = 20_000
 _BATCH_SECONDS = 0.5
 _FRAMES = """
@@ -65,15 +65,16 @@ _TELL_SECONDS = 60.0
 
 
 class StoredValue(NamedTuple):
-    """Holds the values that one operator gave for a frame, one a picture that it looked at."""
+    """Holds one operator's values for a frame, one per input image."""
 
     values: list[Any]
     made_by: list[Provenance]
 
 
 class KeptValue(NamedTuple):
-    """Holds what is to be written: values (or, from another node, their packed bytes) with what
-    made them, or whether a gate let the frame pass; None deletes a value."""
+    """Holds a pending write: values (or their packed bytes from a peer) with provenance, or a gate
+    decision. None deletes a value.
+    """
 
     camera: str
     utc_ns: int
@@ -84,10 +85,10 @@ class KeptValue(NamedTuple):
 
 
 class ValueWriter:
-    """Writes values behind the pipelines' back, on a thread of its own: keeping never waits.
+    """Writes values on a background thread, so that pipelines never wait for the disk.
 
-    *folder_of* returns a camera's folder. *live* is False in a run over recordings. A disk that
-    fails or hangs costs values and no frame: they are counted in ``lost``, and logged.
+    *folder_of* returns a camera's folder. *live* is False in a run over recordings. A failed or
+    hung disk loses values but no frames; the losses are counted in ``lost`` and logged.
     """
 
     def __init__(self, folder_of: Callable[[str], Path], *, live: bool = True) -> None:
@@ -108,11 +109,11 @@ class ValueWriter:
         values: Sequence[Any],
         made_by: Sequence[Provenance],
     ) -> None:
-        """Keeps what *operator* made of a frame, one value a picture. Never blocks or raises."""
+        """Stores an operator's values for a frame, one per image. Never blocks or raises."""
         self._put(camera, operator, info, (values, made_by))
 
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
-        """Keeps whether a gate let a frame pass. Never blocks or raises."""
+        """Stores whether a gate passed a frame. Never blocks or raises."""
         self._put(camera, operator, info, passed)
 
     def delete(self, camera: str, operator: str, info: FrameInfo) -> None:
@@ -120,7 +121,7 @@ class ValueWriter:
         self._put(camera, operator, info, None)
 
     def close(self, timeout: float = 1.0) -> None:
-        """Writes what waits, for *timeout* seconds at most, and ends. Idempotent."""
+        """Flushes for up to *timeout* seconds, and stops. Idempotent."""
         if self._closed:
             return
         self._closed, until = True, time.monotonic() + timeout
@@ -157,7 +158,7 @@ class ValueWriter:
             self._writing = 0
 
     def _gathered(self) -> tuple[list[KeptValue], bool]:
-        """Returns what came in half a second, and whether that was the last."""
+        """Returns the entries queued within half a second, and whether they are the last."""
         entries: list[KeptValue] = []
         until = time.monotonic() + _BATCH_SECONDS
         while (left := until - time.monotonic()) > 0 and len(entries) < _WAITING:
@@ -199,13 +200,13 @@ def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = Tru
 
 def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptValue) -> bool:
     """Writes one entry; returns whether it was added. Raises WireError."""
-    from edgesdk.models.wire import pack_values  # with OpenCV, which a query does without
+    from edgesdk.models.wire import pack_values  # it imports OpenCV, which a query does not need
 
     if entry.content is None:
         database.execute("DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?", key)
         return False
     if isinstance(entry.content, bool):
-        # What it decided live stands: begun elsewhere it may decide otherwise.
+        # Keep the live decision: a gate started at another frame may decide differently.
         sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
         return database.execute(sql, (*key, entry.content)).rowcount > 0
     values, made_by = entry.content
@@ -314,7 +315,7 @@ def last_incarnation(file: Path) -> int:
 
 
 class ValueReader:
-    """Reads the values of one camera. For one thread; what is damaged counts as not there.
+    """Reads the values of one camera. For one thread; damaged values count as missing.
 
     Its methods raise HistoryError where a file has a newer format.
     """
@@ -328,8 +329,9 @@ class ValueReader:
     def value(
         self, operator: str, frame: tuple[int, int], utc_ns: int, expected: int
     ) -> StoredValue | None:
-        """Returns what *operator* made of the *expected* pictures of *frame*; None if it is not
-        stored."""
+        """Returns the values of *operator* for the *expected* images of *frame*; None if they are
+        not stored.
+        """
         from edgesdk.models.wire import unpack_values
 
         folder = hour_folder(self._camera, utc_ns)
@@ -361,7 +363,9 @@ class ValueReader:
         return self._one(folder, sql, (operator, *frame)) is not None
 
     def known(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
-        """Tells of each of *rows* (SELECTED_ROW) whether any value or gate's decision is stored."""
+        """Returns for each of *rows* (SELECTED_ROW) whether any value or gate decision
+        is stored.
+        """
         found = np.zeros(len(rows), np.bool_)
         frames = list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
         hours = rows["utc_ns"] // _HOUR_NS
@@ -395,7 +399,7 @@ class ValueReader:
             if file.exists():
                 try:
                     database = _open_to_read(file)
-                    # A run beside this one may just have created it.
+                    # A concurrent run may just have created it.
                     tables = self._tables[folder] = _tables(database)
                     self._hours[folder] = database if "gates" in tables else None
                 except sqlite3.Error as error:

@@ -20,10 +20,10 @@ _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """Says that a detection is right or wrong, or that one is missing.
+    """Annotates a detection as right or wrong, or marks a missing one.
 
-    *box*: x1, y1, x2, y2 in shares of the picture. *operator*: who found it; empty for a missing
-    one. The frame is named as in results.
+    *box* is x1, y1, x2, y2 in [0, 1] of the frame. *operator* is the detector, or empty for a
+    missing detection. The frame is identified as in results.
     """
 
     camera: _Name
@@ -37,15 +37,16 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def keep_verdict(root: Path, verdict: Verdict) -> None:
-    """Appends *verdict* to those of its hour; a later one on the same box counts. Raises
-    OSError."""
+    """Appends *verdict* to its hour's annotations; a later one on the same box overrides it. Raises
+    OSError.
+    """
     folder = hour_folder(root / verdict.camera, verdict.utc_ns)
     with locked_folder(folder), (folder / VERDICTS_FILE).open("ab") as file:
         file.write(msgspec.json.encode(verdict) + b"\n")
 
 
 def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
-    """Returns what *files* hold, the last word on each box."""
+    """Returns the latest annotation of each box in *files*."""
     found: dict[Any, Verdict] = {}
     for file in files:
         for line in file.read_bytes().splitlines():
@@ -58,11 +59,11 @@ def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
 
 
 def export_coco(root: Path, verdicts: Iterable[Verdict], out: IO[bytes]) -> int:
-    """Writes a ZIP archive with the judged pictures and their true boxes, as COCO: those that are
-    right or were missing. Returns how many pictures it has.
+    """Writes the annotated frames with their right and missing boxes as a COCO ZIP archive, and
+    returns the number of frames.
 
-    A picture on which all was wrong is there without a box; one that is not kept any more is left
-    out.
+    A frame whose detections were all wrong is included without boxes. Frames that are no longer
+    recorded are omitted.
     """
     from edgesdk.history.archive import Archive
     from edgesdk.history.pictures import jpeg_of

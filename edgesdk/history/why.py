@@ -18,15 +18,16 @@ from edgesdk.history.evaluation import EvaluatedFrame
 from edgesdk.runtime.regions import MAX_DOWNSCALE, downscale
 from edgesdk.values import Detections
 
-# Of several boxes the one is meant that has the point so near to its middle, in halves of its width
-# and height: people point at faces, and neighbours overlap at their sides.
+# Prefer boxes that have the point this close to their centre, in half widths and half heights:
+# users point at faces, and neighbouring boxes overlap at their sides.
 _NEAR = (0.75, 0.97)
-_SAME = 0.5  # the overlap from which two boxes are of one thing
+_SAME = 0.5  # the IoU from which two boxes are the same object
 
 
 class Finding(NamedTuple):
-    """Says what one operator did with the thing: *kept* is None where it is suspected with
-    another."""
+    """Describes what one operator did with the object. *kept* is None if it is one of several
+    suspects.
+    """
 
     operator: str
     where: str
@@ -54,8 +55,9 @@ class _Thing(NamedTuple):
 def explain(
     plan: ExecutionPlan, frame: EvaluatedFrame, at: tuple[float, float], label: str = ""
 ) -> list[Finding]:
-    """Returns what each operator of *plan* did with the thing at *at*, (x, y) in shares of the
-    picture, up to those that lost it. *label*: what it is, where several things are there."""
+    """Traces the object at *at*, (x, y) in [0, 1] of the frame, through the operators of *plan*, up
+    to those that lost it. *label* selects among several objects there.
+    """
     if frame.held is not None:
         why = "the gate held the frame: too little motion"
         return [Finding(frame.held.name, frame.held.location, False, why)]
@@ -78,7 +80,7 @@ class _Walk:
             if self._plan.operators[index].role == "inference"
             for chain in self._from_detector(index)
         ]
-        # Where one detector or branch has it, others that are for other things did not lose it.
+        # Where one detector or branch has it, others that are for other classes did not lose it.
         if any(chain.findings[0].kept for chain in chains):
             chains = [chain for chain in chains if chain.findings[0].kept]
         if not all(chain.foreign for chain in chains):
@@ -95,7 +97,7 @@ class _Walk:
         return self._behind(index, thing, (seen,))
 
     def _behind(self, index: int, thing: _Thing, so_far: tuple[Finding, ...]) -> list[_Chain]:
-        """Follows *thing* from operator *index*, which gave it, to the ends of all branches."""
+        """Follows *thing* from operator *index*, which produced it, to the ends of all branches."""
         found: list[_Chain] = []
         for planned in self._plan.operators:
             if index not in planned.inputs or planned.gives not in ("detections", "tracks"):
@@ -205,7 +207,7 @@ class _Walk:
         return Finding(detector.operator, detector.where, None, why)
 
     def _reason(self, planned: PlannedOperator, thing: _Thing) -> str:
-        """Says why an operator that was given *thing* did not give it on."""
+        """Explains why an operator that received *thing* did not output it."""
         params = planned.params
         if planned.kind == "filter":
             return f"{thing} {_filtered(params, thing, self._info)}"
@@ -225,7 +227,7 @@ class _Walk:
 
 
 def _filtered(params: Any, thing: _Thing, info: FrameInfo) -> str:
-    """Says which condition of a filter *thing* does not meet."""
+    """Explains which condition of a filter *thing* does not meet."""
     if thing.score < params["score"]:
         return (
             f"is below the threshold of {params['score']:g}; a lower threshold would keep it, "
@@ -263,7 +265,7 @@ def _thing(found: Detections, row: int) -> _Thing:
 
 
 def _same(found: Detections, thing: _Thing) -> _Thing | None:
-    """Returns *thing* as *found* has it; None if it has not."""
+    """Returns the detection in *found* that matches *thing*, or None."""
     if not len(found):
         return None
     boxes, box = found.boxes.astype(np.float64), np.array(thing.box)

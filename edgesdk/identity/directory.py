@@ -18,29 +18,30 @@ from edgesdk.identity.similarity import PersonSimilarity, Vector
 from edgesdk.identity.travel import TravelTimes
 
 SECOND = 1_000_000_000
-# Looks are rationed by a token bucket: while people are in view a camera earns one in so long, and
-# saves so many for when several come one after another.
+# Embeddings are rationed by a token bucket: while people are in view, a camera earns tokens at this
+# interval and saves some for bursts of arrivals.
 _EARNED_NS, _SAVED = 17 * SECOND // 10, 5.0
-# A look is taken where its gain, times the looks that are saved, is so much.
+# A track is embedded when its gain times the saved tokens reaches this threshold.
 _WORTH = 0.5
-# Before this age somebody is mostly half in view.
+# A younger track usually shows a person only partly.
 _FIRST_LOOK_NS = SECOND // 2
-# By one look people are mistaken for others: up to the third a track may turn out to be somebody
-# else, and after the sixth nothing more is to be learnt of it.
+# A single embedding is unreliable, so a track's identity may be revised up to the third. More than
+# six add no information.
 _REVISED, _LOOKS = 3, 6
-# One of so many is looked for everywhere, so that new ways are learnt.
+# One person in this many is matched on all cameras, so that new transitions are learnt.
 _EXPLORED = 64
-# Of each person the latest sightings are kept: the light changes.
+# Only each person's latest sightings are kept, because lighting changes.
 _GALLERY = 6
-# So many people are known at most.
+# The maximum number of known people.
 _MOST = 10_000
 _TOLD = 100
 
 
 @dataclass(eq=False, slots=True)
 class PersonSighting:
-    """Records a track of *camera*, from *entered_ns* to *seen_ns*. embeddings: one for each look at
-    it, of length 1."""
+    """Records a track on *camera*, from *entered_ns* to *seen_ns*, with its unit-length
+    *embeddings*.
+    """
 
     camera: str
     entered_ns: int
@@ -48,15 +49,20 @@ class PersonSighting:
     embeddings: list[Vector] = field(default_factory=list)
 
     def is_beside(self, other: PersonSighting) -> bool:
-        """Returns whether both were in one view at once: then they are two people."""
+        """Returns whether both were in one view at the same time, which makes them different
+        people.
+        """
         begun = max(self.entered_ns, other.entered_ns)
         return self.camera == other.camera and begun <= min(self.seen_ns, other.seen_ns)
 
 
 @dataclass(eq=False, slots=True)
 class Person:
-    """Records somebody who was seen. told_ns: up to when other nodes know that. cameras: all that
-    may have seen them, also before the latest *sightings*."""
+    """Records a known person.
+
+    *told_ns* is the time up to which peers have been informed. *cameras* lists every camera that
+    may have seen them, including those before the latest *sightings*.
+    """
 
     name: str
     sightings: list[PersonSighting] = field(default_factory=list)
@@ -65,7 +71,7 @@ class Person:
 
     @property
     def embeddings(self) -> list[Vector]:
-        """Returns the mean embedding of each sighting, of length 1."""
+        """Returns the mean embedding of each sighting, normalised to unit length."""
         return [unit(np.mean(one.embeddings, axis=0)) for one in self.sightings]
 
     @property
@@ -75,14 +81,15 @@ class Person:
 
     @property
     def is_explored(self) -> bool:
-        """Returns whether they are looked for everywhere, so that new ways are learnt."""
+        """Returns whether they are matched on all cameras, so that new transitions are learnt."""
         return int(self.name, 16) % _EXPLORED == 0
 
 
 @dataclass(eq=False, slots=True)
 class _Track:
-    """Follows a track. due_ns: the times of the frames in which it is looked at; their embeddings
-    come later. recent: the sum of those since the last look."""
+    """Holds a track's state. *due_ns* has the times of the frames whose embeddings are pending, and
+    *recent* the sum of the embeddings received since the last sample.
+    """
 
     sighting: PersonSighting
     due_ns: list[int] = field(default_factory=list)
@@ -90,7 +97,9 @@ class _Track:
     person: Person | None = None
 
     def gain(self, now_ns: int) -> float:
-        """Returns what one more look would tell: 1 for the first, little right after another."""
+        """Returns the value of another embedding: 1 for the first, and little right
+        after another.
+        """
         if now_ns - self.sighting.entered_ns < _FIRST_LOOK_NS:
             return 0.0
         since_ns = now_ns - self.due_ns[-1] if self.due_ns else SECOND
@@ -98,11 +107,12 @@ class _Track:
 
 
 class IdentityDirectory:
-    """Knows the people whom the cameras that share it have seen. Not thread-safe.
+    """Holds the people seen by the cameras that share it. Not thread-safe. Times are UTC
+    nanoseconds.
 
-    memory_ns: how long somebody is remembered after they were seen last. similarity: from which two
-    are one person, see :class:`PersonSimilarity`. everywhere: look at every frame and compare with
-    everybody, the reference for what is found and what it costs. Times are UTC, in nanoseconds.
+    *memory_ns* is how long a person is retained after their last sighting. *similarity* is the
+    match threshold (see :class:`PersonSimilarity`). *everywhere* embeds every frame and compares
+    with everyone, as a baseline for accuracy and cost.
     """
 
     def __init__(
@@ -118,17 +128,17 @@ class IdentityDirectory:
         self.everywhere = everywhere
         self.similarity = PersonSimilarity(similarity)
         self.people: dict[str, Person] = {}
-        """Those who are remembered, by name."""
+        """The known people, by name."""
         self._views: WeakSet[CameraIdentities] = WeakSet()
         self.arrived: deque[tuple[str, str, float]] = deque(maxlen=_TOLD)
-        """Ways by which people came from cameras of other nodes, until these are told."""
+        """Transitions from the cameras of peers that have not yet been reported to them."""
 
     def connect(self, view: CameraIdentities) -> None:
-        """Lets *view* forget its tracks when their time has come."""
+        """Registers *view*, so that its tracks expire."""
         self._views.add(view)
 
     def departed(self, now_ns: int) -> list[Person]:
-        """Returns those who have left all views since it was asked last, a hundred at most."""
+        """Returns up to a hundred people who have left all views since the last call."""
         found = [
             person
             for person in self.people.values()
@@ -139,14 +149,15 @@ class IdentityDirectory:
         return found
 
     def meet(self, name: str, embeddings: Sequence[Vector], camera: str, seen_ns: int) -> None:
-        """Remembers whom *camera*, of another node, has seen last at *seen_ns*."""
+        """Records a person whom a peer's *camera* last saw at *seen_ns*."""
         if len({one.shape for one in embeddings}) == 1:
             person = self.add(name, PersonSighting(camera, seen_ns, seen_ns, list(embeddings)))
             person.told_ns = person.last_ns
 
     def find(self, sighting: PersonSighting) -> Person | None:
-        """Returns whose other sightings look most like *sighting*; None if nobody is known who may
-        be that. Learns how they came."""
+        """Returns the person whose other sightings best match *sighting*, or None. Learns the
+        transition.
+        """
         vector = np.mean(sighting.embeddings, axis=0)
         found, least = None, self.similarity.least
         for person in self.people.values():
@@ -167,8 +178,10 @@ class IdentityDirectory:
         return found
 
     def add(self, name: str, sighting: PersonSighting) -> Person:
-        """Returns the person called *name*, who may be new, with *sighting* added. In a crowd of
-        ten thousand the one seen longest ago goes."""
+        """Adds *sighting* to the person *name*, creating them if needed, and returns them.
+
+        Beyond ten thousand people, the least recently seen one is evicted.
+        """
         if name not in self.people and len(self.people) >= _MOST:
             del self.people[min(self.people.values(), key=lambda one: one.last_ns).name]
         person = self.people.setdefault(name, Person(name))
@@ -179,13 +192,13 @@ class IdentityDirectory:
         return person
 
     def remove(self, person: Person, sighting: PersonSighting) -> None:
-        """Takes from *person* a sighting that turned out to be somebody else's."""
+        """Removes a misassigned sighting from *person*."""
         person.sightings = [one for one in person.sightings if one is not sighting]
         if not person.sightings:
             self.people.pop(person.name, None)
 
     def forget(self, now_ns: int) -> None:
-        """Deletes everybody who was seen too long ago, and what their tracks looked like."""
+        """Deletes expired people and their tracks' embeddings."""
         for view in self._views:
             view.forget(now_ns - self.memory_ns)
         for person in list(self.people.values()):
@@ -196,7 +209,7 @@ class IdentityDirectory:
 def _ways(
     before: Sequence[PersonSighting], sighting: PersonSighting
 ) -> Iterator[tuple[str, str, float]]:
-    """Yields the cameras that saw somebody last, that of *sighting*, and the seconds between."""
+    """Yields the cameras that last saw a person, that of *sighting*, and the seconds between."""
     last_ns = max(one.seen_ns for one in before)
     for one in before:
         if one.seen_ns > last_ns - SECOND:
@@ -204,9 +217,9 @@ def _ways(
 
 
 class CameraIdentities:
-    """Gives the tracks of one camera their identities. Not thread-safe.
+    """Assigns identities to the tracks of one camera. Not thread-safe.
 
-    *directory* is shared with other cameras, of which all methods run on one thread.
+    *directory* is shared with other cameras, which must all run on one thread.
     """
 
     def __init__(self, camera: str, directory: IdentityDirectory) -> None:
@@ -221,8 +234,7 @@ class CameraIdentities:
         self._tracks = {n: t for n, t in self._tracks.items() if t.sighting.seen_ns >= before_ns}
 
     def due(self, tracks: Sequence[int], now_ns: int) -> list[int]:
-        """Returns the positions of those of *tracks*, all that are in view now, whose embeddings
-        are wanted."""
+        """Returns the indices of the *tracks* (all tracks now in view) that need an embedding."""
         self._directory.forget(now_ns)
         for number in tracks:
             if number not in self._tracks:
@@ -234,23 +246,23 @@ class CameraIdentities:
     def _next_looks(self, tracks: Sequence[_Track], now_ns: int) -> list[int]:
         earned = min(1.0, max(0, now_ns - self._frame_ns) / _EARNED_NS)
         self._frame_ns = now_ns
-        if tracks or self._saved < 1:  # whoever comes into an empty view is looked at
+        if tracks or self._saved < 1:  # always embed a person who enters an empty view
             self._saved = min(_SAVED, self._saved + earned)
         young = {at: track for at, track in enumerate(tracks) if len(track.due_ns) < _LOOKS}
         gain = sum(track.gain(now_ns) for track in young.values())
         if self._saved < 1 or gain * self._saved < _WORTH:
             return []
         self._saved -= 1
-        for track in young.values():  # all of them: it costs no further frame
+        for track in young.values():  # all of them, since the frame is processed anyway
             track.due_ns.append(now_ns)
         return list(young)
 
     def identify(
         self, tracks: Sequence[int], embeddings: Mapping[int, Vector], now_ns: int
     ) -> list[str | None]:
-        """Returns the identity of each of *tracks*; None where nobody knows yet.
+        """Returns the identity of each of *tracks*, or None where it is not yet known.
 
-        embeddings: of those that were :meth:`due`, by track.
+        *embeddings* holds those of the tracks that were :meth:`due`, by track.
         """
         for number, vector in embeddings.items():
             track = self._tracks.get(number)
@@ -260,7 +272,7 @@ class CameraIdentities:
         return [None if person is None else person.name for person in people]
 
     def _look(self, number: int, track: _Track, vector: Vector, now_ns: int) -> None:
-        """Notes what *track* looks like, and decides whom it shows while that is open."""
+        """Records an embedding of *track*, and decides its identity unless that is final."""
         track.recent = track.recent + vector
         if now_ns not in track.due_ns:
             return
@@ -272,14 +284,14 @@ class CameraIdentities:
             self._decide(number, track, now_ns)
 
     def _decide(self, number: int, track: _Track, now_ns: int) -> None:
-        """Gives *track* the person whom it shows; a new one where nobody is like it."""
+        """Assigns *track* to the best matching person, or to a new one."""
         own, sighting = track.person, track.sighting
         found = self._directory.find(sighting)
         if own is not None:
             if found is own or (found is None and sighting in own.sightings[:1]):
                 return
             self._directory.remove(own, sighting)
-        # Equal in every run over the same pictures, and of no meaning.
+        # Reproducible across runs over the same frames, and otherwise meaningless.
         new = hashlib.blake2b(f"{self._camera} {number} {now_ns}".encode(), digest_size=5)
         track.person = self._directory.add(found.name if found else new.hexdigest(), sighting)
 

@@ -12,24 +12,25 @@ from numpy.typing import NDArray
 
 Vector = NDArray[np.float32]
 
-# Until tracks have told how alike the pictures of one person are.
+# The threshold until one has been learnt from tracks.
 _USUAL, _GUESSES = 0.9, 3
 _REMEMBERED = 1000
-# What all people's embeddings have in common counts as known once so many tracks were seen.
+# The mean embedding of all people is considered known after this many tracks.
 _COMMON = 5
-# So many differences between pictures of one person are kept.
+# The number of within-track differences that are kept.
 _CHANGES = 100
 
 
 class PersonSimilarity:
-    """Compares embeddings by what tells people apart. Not thread-safe.
+    """Compares embeddings with a metric that emphasises differences between people. Not
+    thread-safe.
 
-    What all people have in common does not count, and what changes from one picture of somebody to
-    the next (pose, light, what is behind them) counts less: the inverse covariance within tracks
-    (M. Koestinger et al., "Large scale metric learning from equivalence constraints", CVPR 2012).
+    The component common to all people is removed. Variation between images of one person (pose,
+    lighting, background) is down-weighted by the inverse covariance within tracks (M. Koestinger et
+    al., "Large scale metric learning from equivalence constraints", CVPR 2012).
 
-    least: from which similarity two are one person; None: as alike as a track's first picture and
-    its later ones are in the mean.
+    *least* is the match threshold. None uses the mean similarity between a track's first image and
+    its later ones.
     """
 
     def __init__(self, least: float | None = None) -> None:
@@ -41,7 +42,7 @@ class PersonSimilarity:
         self._weights: tuple[Vector, Vector] | None = None
 
     def learn(self, vector: Vector, track: Collection[Vector]) -> None:
-        """Learns from the next picture of a *track*, of which the earlier ones are given."""
+        """Learns from the next embedding of a *track*, given its earlier ones."""
         if not self._learns:
             return
         if self._sum.shape != vector.shape:
@@ -56,8 +57,10 @@ class PersonSimilarity:
         self._weights = None
 
     def of(self, vector: Vector, others: Collection[Vector]) -> float:
-        """Returns the cosine, in that measure, between *vector* and the mean of *others*, all of
-        length 1. Other numbers of dimensions, which a peer may have sent, are not alike."""
+        """Returns the cosine similarity, in this metric, of *vector* and the mean of *others*.
+
+        All are unit vectors. Vectors of another dimension, which a peer may send, never match.
+        """
         same = [other for other in others if other.shape == vector.shape]
         if not same:
             return -1.0
@@ -71,7 +74,7 @@ class PersonSimilarity:
         return float(products[0, 1] / max(1e-9, np.sqrt(products[0, 0] * products[1, 1])))
 
     def _weighted(self) -> tuple[Vector, Vector]:
-        """Returns the changes, and how much less what lies along them counts."""
+        """Returns the directions of within-track variation, and their down-weighting."""
         if self._weights is None:
             changes = np.stack(list(self._changes))
             products = changes @ changes.T

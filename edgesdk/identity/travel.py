@@ -12,24 +12,24 @@ from collections.abc import Mapping
 
 Counts = Mapping[str, Mapping[str, Mapping[int, float]]]
 
-# Spans of time: the first is half a second long, each later one ends a fifth later.
+# Travel-time bins: the first is half a second long, and each later one ends 20 % later.
 _FIRST_S, _RATIO = 0.5, 1.2
-_LAST = 70  # two days: longer ways count as that
-# Somebody is looked for in the spans that cover this share of the arrivals.
+_LAST = 70  # two days; longer travel times fall into the last bin
+# Matching is limited to the bins that cover this fraction of arrivals.
 _COVERED = 0.97
-# A span counts if it has this many times the arrivals that it would have were all spread evenly:
-# mistaken identities are, and more seldom.
+# A bin counts if it has this many times the arrivals of a uniform distribution. False matches are
+# uniform, and rarer.
 _DENSE = 0.5
-# With fewer arrivals from a camera, its people are looked for everywhere.
+# With fewer arrivals from a camera, its people are matched on all cameras.
 _LEARNT = 40
-# Beyond so many, half is forgotten: doors are closed, and others opened.
+# Beyond this total the counts are halved, because routes change.
 _MOST = 1000
 
 
 class TravelTimes:
-    """Counts the ways from camera to camera by the time that they took. Not thread-safe.
+    """Counts transitions between cameras by travel time. Not thread-safe.
 
-    *counts*, as :meth:`export` gave them: by camera left, camera reached and number of the span.
+    *counts* is the result of :meth:`export`: by origin camera, target camera and bin.
     """
 
     def __init__(self, counts: Counts | None = None) -> None:
@@ -40,8 +40,9 @@ class TravelTimes:
         self._expected: dict[str, frozenset[tuple[str, int]] | None] = {}
 
     def observe(self, origin: str, target: str, seconds: float) -> None:
-        """Notes that somebody came into the view of *target*, *seconds* after leaving that of
-        *origin*: 0 where both see the same place."""
+        """Records that a person reached *target* *seconds* after leaving *origin*; 0 if the views
+        overlap.
+        """
         targets = self._counts.setdefault(origin, {})
         spans = targets.setdefault(target, {})
         span = _span(seconds)
@@ -53,13 +54,14 @@ class TravelTimes:
         self._expected.pop(origin, None)
 
     def expects(self, origin: str, target: str, seconds: float) -> bool:
-        """Returns whether to look on *target* for those who left *origin* so long ago."""
+        """Returns whether people who left *origin* that long ago should be matched on *target*."""
         expected = self._expected_from(origin)
         return expected is None or (target, _span(seconds)) in expected
 
     def next_places(self, origin: str) -> set[str] | None:
-        """Returns the cameras on which those who left *origin* are looked for; None where nobody
-        knows yet: everywhere."""
+        """Returns the cameras on which people who left *origin* are matched; None (all) if not yet
+        learnt.
+        """
         expected = self._expected_from(origin)
         return None if expected is None else {target for target, _ in expected}
 
@@ -82,7 +84,9 @@ def _total(targets: Mapping[str, Mapping[int, float]]) -> float:
 
 
 def _dense_spans(targets: Mapping[str, Mapping[int, float]]) -> frozenset[tuple[str, int]] | None:
-    """Returns the cameras and spans with the most arrivals a second, until they cover enough."""
+    """Returns the cameras and bins with the most arrivals per second, up to the
+    required coverage.
+    """
     total = _total(targets)
     if total < _LEARNT:
         return None
@@ -107,5 +111,5 @@ def _dense_spans(targets: Mapping[str, Mapping[int, float]]) -> frozenset[tuple[
 
 
 def _seconds(span: int) -> float:
-    """Returns how long a span is."""
+    """Returns the length of a bin in seconds."""
     return _FIRST_S if span == 0 else _FIRST_S * (_RATIO**span - _RATIO ** (span - 1))

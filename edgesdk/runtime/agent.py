@@ -43,15 +43,17 @@ log = logging.getLogger(__name__)
 
 
 class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Names cameras and applications as the configuration file would.
+    """Assigns cameras and applications to a node, in the form of the configuration file.
 
-    *revision* is the planner's, so that it can tell what a node has. A camera or application that
-    the file has too must be the same there; then the application runs on the cameras of both.
-    Applications are addresses of what is on the node: ``FILE.py:NAME``, ``module:NAME``, or
-    ``program/SHA256/FILE.py:NAME`` of a program that an operator put there. *results*: keep the
-    results of these applications until an operator has read them. Frames of
-    the cameras that are in *awaits*, and that this node does not have yet, are not looked at until
-    ``state.give`` brought what another node knows of them, or for ten seconds.
+    A camera or application that the file also has must be identical there; the application then
+    runs on the cameras of both. Applications are addresses on the node: ``FILE.py:NAME``,
+    ``module:NAME``, or ``program/SHA256/FILE.py:NAME`` for an uploaded program.
+
+    Attributes:
+        revision: The planner's revision, by which it identifies the node's assignment.
+        results: Retain these applications' results until an administrator has read them.
+        awaits: New cameras whose frames are skipped until ``state.give`` delivers their operator
+            states from another node, for at most ten seconds.
     """
 
     schema: Literal[1] = 1
@@ -65,8 +67,11 @@ class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 def read_assignments(
     document: Any, folder: Path | None = None, programs: ProgramStore | None = None
 ) -> NodeAssignment:
-    """Returns *document*, of JSON's types, checked, with relative paths joined to *folder*, and
-    the files of *programs*. Raises ConfigError, which shows no camera's password."""
+    """Validates the JSON *document*, resolving relative paths against *folder* and program files
+    through *programs*.
+
+    Raises ConfigError, with camera passwords redacted.
+    """
     try:
         found: NodeAssignment = msgspec.convert(document, NodeAssignment, dec_hook=read_value)
     except msgspec.ValidationError as error:
@@ -95,7 +100,7 @@ def _check_source(name: str, camera: CameraConfig) -> None:
 
 
 def assigned(config: Config, given: NodeAssignment) -> Config:
-    """Returns *config* with what is *given* on top. Raises ConfigError with every contradiction."""
+    """Merges the assignment *given* into *config*. Raises ConfigError listing every conflict."""
     mistakes = []
     cameras, apps = dict(config.cameras), dict(config.apps)
     for name, camera in given.cameras.items():
@@ -126,10 +131,12 @@ def assigned(config: Config, given: NodeAssignment) -> Config:
 
 
 def remember(state: Path, document: Mapping[str, Any]) -> None:
-    """Keeps *document* in the folder *state* over restarts. It may hold a camera's password, so
-    only this user may read it. Raises SinkError."""
+    """Saves *document* in the folder *state*, to survive restarts. Raises SinkError.
+
+    It may contain camera passwords, so only this user can read the file.
+    """
     file = state / _FILE
-    # What another node knows does not come again.
+    # Operator states are transferred only once, so a restart must not wait for them.
     kept = {key: value for key, value in document.items() if key != "awaits"}
     data = msgspec.json.encode({**kept, "schema": _FORMAT})
     check_document(file, _FORMAT, SinkError)
@@ -140,7 +147,7 @@ def remember(state: Path, document: Mapping[str, Any]) -> None:
 
 
 def forget(state: Path) -> None:
-    """Removes what :func:`remember` kept. Raises SinkError."""
+    """Removes the assignment that :func:`remember` saved. Raises SinkError."""
     check_document(state / _FILE, _FORMAT, SinkError)
     try:
         (state / _FILE).unlink(missing_ok=True)
@@ -188,10 +195,10 @@ def _read(document: Any, kind: type[T]) -> T:
 class Agent:
     """Runs a standing node. Thread-safe.
 
-    load: reads the node's own configuration, now and at each :meth:`reload`; raises ConfigError.
-    member, history: make what routes requests, and what remembers (see :class:`Node`); called once,
-    with what the file says. folder: what relative paths in an assignment are relative to. out: as
-    ``Node``'s; it goes before what the file says.
+    *load* reads the node's configuration, initially and at each :meth:`reload`, and raises
+    ConfigError. *member* and *history* are factories for the :class:`Node` arguments of those
+    names, called once with the configuration. *folder* is the base of relative paths in an
+    assignment. *out* is as in ``Node``, and overrides the file.
     """
 
     def __init__(
@@ -222,11 +229,10 @@ class Agent:
     def start(
         self, progress: Progress = no_progress, cancel: threading.Event | None = None
     ) -> None:
-        """Starts the node as :meth:`Node.start` does, and then what was assigned to an earlier
-        process.
+        """Starts the node as :meth:`Node.start` does, then restores the previous assignment.
 
-        Where that cannot be done any more it is logged, and is no error: the node's own file comes
-        first.
+        If the assignment can no longer run, that is only logged: the configuration file has
+        priority.
         """
         with self._lock:
             self.node.start(progress, cancel)
@@ -242,10 +248,10 @@ class Agent:
                 log.error("the streams assigned to this node cannot run: %s", error)
 
     def reload(self) -> Changes:
-        """Goes over to what the file says now; what it does not change keeps running.
+        """Applies the current configuration file. Unchanged streams keep running.
 
-        Raises what :meth:`Node.apply` does, ConfigError with every mistake among it; then nothing
-        has changed.
+        Raises the errors of :meth:`Node.apply`, including a ConfigError that lists every error. The
+        node is then unchanged.
         """
         with self._lock:
             own = self._load()
@@ -257,10 +263,11 @@ class Agent:
             return found
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:
-        """Runs what *document* (see :class:`NodeAssignment`) says beside the file, instead of what
-        was assigned before; None assigns nothing. Kept over restarts once it runs.
+        """Replaces the current assignment with *document* (see :class:`NodeAssignment`); None
+        clears it.
 
-        Raises as :meth:`reload`.
+        It runs in addition to the configuration file, and is saved once it runs. Raises as
+        :meth:`reload` does.
         """
         with self._lock:
             check_document(self._state / _FILE, _FORMAT, ConfigError)  # before anything changes
@@ -284,8 +291,9 @@ class Agent:
             return found
 
     def put_program(self, document: Any) -> int:
-        """Takes a piece of a program, see :meth:`ProgramStore.put`. Raises ProgramError where this
-        node takes none, and as that."""
+        """Accepts a chunk of a program, see :meth:`ProgramStore.put`. Also raises ProgramError if
+        this node does not accept programs.
+        """
         if not self._own.node.programs:
             raise ProgramError(
                 "this node does not accept programs; to allow them, set programs = true under "
@@ -307,19 +315,22 @@ class Agent:
             jobs.want(given.apps if given.results else ())
 
     def take_states(self, document: Any) -> StateBundle:
-        """Returns what the operators of ``{"streams": [[app, camera], ...]}`` hand over; they go
-        on. Raises ConfigError where *document* is malformed."""
+        """Exports the operator states of ``{"streams": [[app, camera], ...]}``. The streams keep
+        running.
+
+        Raises ConfigError if *document* is malformed.
+        """
         asked = _read(document, _Streams)
         graphs = [feed.pipeline.graph for feed in self.node.feeds.values()]
         runner = self.node.inference.operator_runner
         return export_states(graphs, asked.streams, self.node.dispatcher, runner)
 
     def give_states(self, document: Any) -> int:
-        """Takes what :meth:`take_states` of another node returned; returns how many states are
-        used.
+        """Imports the result of another node's :meth:`take_states`, and returns the number of
+        states used.
 
-        Cameras that wait for them begin; states of others are kept for the next :meth:`assign`.
-        Raises ConfigError where *document* is malformed.
+        Cameras that wait for them start. Other states are kept for the next :meth:`assign`. Raises
+        ConfigError if *document* is malformed.
         """
         given = _read(document, StateBundle)
         found = states_of(given, time.monotonic_ns())
@@ -333,5 +344,5 @@ class Agent:
         return self._assigned
 
     def stop(self) -> None:
-        """Stops the node as :meth:`Node.stop` does; cancels a reload under way."""
+        """Stops the node as :meth:`Node.stop` does; cancels a reload in progress."""
         self.node.stop()

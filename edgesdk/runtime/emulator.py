@@ -29,7 +29,7 @@ _HANDING_OVER_NS = 20_000_000
 
 
 def service_ns(stated: EmulatedModel, items: int) -> int:
-    """Returns what a batch of *items* takes on the device."""
+    """Returns the service time of a batch of *items*."""
     return round(stated.base * (stated.overlap + (1 - stated.overlap) * items))
 
 
@@ -47,8 +47,7 @@ class EmulatedDevice:
         self._overshoot = LatencyHistogram()
 
     def states(self, card: ModelCard) -> EmulatedModel:
-        """Returns the times that are stated for *card*. Raises BackendError where there are
-        none."""
+        """Returns the configured times for *card*. Raises BackendError if there are none."""
         found = self._stated.get(card.name)
         if found is None:
             raise BackendError(
@@ -63,16 +62,15 @@ class EmulatedDevice:
         return int(self.states(card).load or 0)
 
     def costs_ns(self, card: ModelCard) -> tuple[int, ...]:
-        """Returns what batches of 1, 2, ... take. Raises BackendError where nothing is stated."""
+        """Returns the times of batches of 1, 2, ... Raises BackendError if none are configured."""
         stated = self.states(card)
         return tuple(service_ns(stated, items) for items in _BATCHES)
 
     def begin(self, service: int, ready_ns: int, now_ns: int) -> int:
-        """Takes the device's next place for a batch that was there at *ready_ns*; returns when it
-        ends.
+        """Schedules a batch that became ready at *ready_ns*, and returns its completion time.
 
-        The batch begins when it could have, by as much as this machine needs to hand it over; if
-        more time has passed, it was made to wait, and begins now.
+        The start is backdated by up to this machine's hand-over time. A batch that has waited
+        longer was delayed deliberately, and starts now.
         """
         with self._lock:
             start = max(self._busy_until_ns, ready_ns)
@@ -84,7 +82,7 @@ class EmulatedDevice:
     def await_end(self, ends_ns: int) -> None:
         """Sleeps until *ends_ns*; returns at once where that is past."""
         while (left := ends_ns - time.monotonic_ns()) > 0:
-            # As exact as time.sleep, which libfaketime breaks: clocks that are off are tested so.
+            # As precise as time.sleep, which libfaketime breaks in the tests of clock skew.
             select.select((), (), (), left / 1e9)
         late = time.monotonic_ns() - ends_ns
         with self._lock:
@@ -92,7 +90,7 @@ class EmulatedDevice:
             self._overshoot.add(late)
 
     def view(self) -> EmulatedTimes:
-        """Returns what it ran, and by how much this machine was late."""
+        """Returns its batch count and overshoot."""
         return EmulatedTimes(
             name=self.name,
             batches=self._batches,
@@ -110,8 +108,9 @@ class _Batch(NamedTuple):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class StandInModel(LoadedModel):
-    """Gives the results of the model *behind*, at the service times of *device*; up to eight items
-    are one batch. Thread-safe."""
+    """Returns the results of the model *behind* with the service times of *device*, in batches of
+    up to eight. Thread-safe.
+    """
 
     device: EmulatedDevice
     stated: EmulatedModel

@@ -25,9 +25,8 @@ _FORMAT = 1
 
 
 class NodeIdentities:
-    """Keeps one directory for each application that identifies, shared by its cameras.
-
-    All that it holds is used on the dispatcher's thread.
+    """Keeps one identity directory per application, shared by its cameras. Used on the
+    dispatcher.
     """
 
     def __init__(self) -> None:
@@ -37,11 +36,11 @@ class NodeIdentities:
         self._next_ns = 0
 
     def connect(self, graph: StageGraph, state: Path | None, *, private: bool = False) -> None:
-        """Connects the operators of *graph* that identify with what other cameras know.
+        """Connects the re-identification operators of *graph* to their shared directory.
 
-        private: no other node is told whom this camera sees.
-        state: the folder in which the ways between cameras are kept, and nothing of people; None
-        for recordings, which may be of another place the next time.
+        If *private*, this camera's sightings are not shared with peers. *state* is the folder for
+        travel times, which hold no personal data. It is None for recordings, which may be from
+        another site next time.
         """
         if private:
             self._private.add(graph.camera)
@@ -69,15 +68,15 @@ class NodeIdentities:
             )
 
     def poll(self, now_ns: int) -> None:
-        """Forgets once a second whose time has come, also where no camera gives frames."""
+        """Deletes expired people once per second, even if no camera delivers frames."""
         if now_ns < self._next_ns:
             return
         self._next_ns = now_ns + SECOND
-        for key in self._files:  # recordings have a time of their own
+        for key in self._files:  # recordings have their own timeline
             self.directories[key].forget(time.time_ns())
 
     def departed(self, key: str, now_ns: int) -> list[Person]:
-        """Returns those who have just left this node's views, and whom others may know."""
+        """Returns the people who have just left this node's views and may be shared with peers."""
         return [
             person
             for person in self.directories[key].departed(now_ns)
@@ -85,7 +84,7 @@ class NodeIdentities:
         ]
 
     def close(self) -> None:
-        """Writes down which ways were learnt. Any thread, once no camera runs."""
+        """Saves the learnt travel times. Any thread, once no camera runs."""
         for key, file in self._files.items():
             counts = self.directories[key].travel.export()
             try:
@@ -117,8 +116,9 @@ def _read_travel(file: Path | None) -> TravelTimes:
 
 
 def _key(identify: PlannedOperator, embedder: PlannedOperator) -> str:
-    """Names who may know the same people: one application's cameras, on this node and on others,
-    that embed alike."""
+    """Returns the key of a shared directory: one application's cameras, on any node, with the same
+    embedder.
+    """
     own = embedder.custom
     made = embedder.card_digest if own is None else f"{own.name} {own.version} {own.source}"
     params: Mapping[str, object] = identify.params

@@ -42,9 +42,11 @@ def check_ladders(state: Path) -> None:
 
 
 def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
-    """Returns what was measured, by camera and operator id; *state* is the node's folder.
+    """Returns the measured ladders by camera and operator id; *state* is the node's state
+    directory.
 
-    What was measured before the camera's model was adapted does not hold any more."""
+    Ladders measured before the camera's model was adapted are stale and omitted.
+    """
     try:
         check_ladders(state)
     except UsageError as error:
@@ -76,9 +78,10 @@ def measured_ns(state: Path) -> int:
 
 
 def write_ladders(state: Path, camera: str, ladders: Mapping[str, Ladder]) -> Path:
-    """Keeps the *ladders* of a camera, by operator id, beside those that it has. Returns the file.
+    """Adds *ladders*, by operator id, to a camera's stored ones. Returns the file.
 
-    Raises OSError, and as :func:`check_ladders`."""
+    Raises OSError, and as :func:`check_ladders`.
+    """
     check_ladders(state)
     mark_folder(state / "ladders", _FORMAT)
     known = {
@@ -94,8 +97,9 @@ def write_ladders(state: Path, camera: str, ladders: Mapping[str, Ladder]) -> Pa
 def with_ladders(
     plan: ExecutionPlan, spec: NodeSpec, resolve: Callable[[str], Card]
 ) -> ExecutionPlan:
-    """Returns *plan* with the ladders that were measured for its live cameras. Says which ones are
-    missing."""
+    """Returns *plan* with the ladders that were measured for its live cameras. Logs the missing
+    ones.
+    """
     wanted = {
         (name, camera)
         for name, camera in plan.outputs
@@ -129,10 +133,10 @@ def with_ladders(
 
 
 class RungChoice:
-    """Does the inferences of one camera as was chosen. Owned by the dispatcher.
+    """Applies the chosen rungs to one camera's inferences. Owned by the dispatcher.
 
-    ``chosen``: by stage index; a stage that is not there is done in the best way. ``rested`` counts
-    the frames that a stage has left out.
+    ``chosen`` is keyed by stage index; other stages run at full accuracy. ``rested`` counts the
+    frames that each stage has skipped.
     """
 
     def __init__(self, graph: StageGraph) -> None:
@@ -143,7 +147,7 @@ class RungChoice:
         self._looked_ns: dict[int, int] = {}
 
     def thinned(self, choice: ActiveStages, captured_ns: int) -> ActiveStages:
-        """Returns *choice* without the applications whose inferences leave this frame out."""
+        """Returns *choice* without the applications whose inferences skip this frame."""
         resting: set[str] = set()
         for stage in choice.stages if self.chosen else ():
             rung = self.chosen.get(stage.index)
@@ -183,10 +187,10 @@ class RungChoice:
 
 
 class LadderControl:
-    """Chooses the rungs of all cameras, once a second. Owned by the dispatcher.
+    """Chooses the rungs of all cameras once per second. Owned by the dispatcher.
 
-    *feeds* returns the cameras. *exchange* tells other nodes how this one fares, and returns how
-    they do. *busy* returns the share of the last seconds in which this one's accelerators worked.
+    *feeds* returns the cameras. *exchange* publishes this node's pressure and returns that of its
+    peers. *busy* returns the recent utilisation of this node's accelerators.
     """
 
     def __init__(
@@ -204,7 +208,7 @@ class LadderControl:
         self._next_ns = 0
 
     def poll(self, now_ns: int) -> None:
-        """Counts what was lost, and chooses anew if it is time."""
+        """Counts lost frames, and updates the rungs when due."""
         if now_ns < self._next_ns:
             return
         self._next_ns = now_ns + PERIOD_NS
@@ -226,7 +230,7 @@ class LadderControl:
                 self._policy.add(key, rungs, floor=0.0, weight=ladder.weight)
         before, self._counted = self._counted, self._count()
         if before is not None:
-            # Another pipeline counts the frames that it leaves out from 0.
+            # A new pipeline counts its skipped frames from 0.
             self._policy.record(
                 *(max(0, b - a) for a, b in zip(before, self._counted, strict=True))
             )
@@ -238,8 +242,9 @@ class LadderControl:
             pipeline.ladders.chosen[index] = rung
 
     def _count(self) -> tuple[int, int]:
-        """Returns how many frames of all live cameras have ended, those included that were left
-        out, and how many of them were lost."""
+        """Returns the number of completed frames of all live cameras, including skipped ones, and
+        how many were lost.
+        """
         ended = lost = 0
         for pipeline in (feed.pipeline for feed in self._feeds() if not feed.pipeline.lossless):
             ended += sum(pipeline.ladders.rested.values())

@@ -24,21 +24,21 @@ if TYPE_CHECKING:
     from edgesdk.runtime.inference_service import ExecutorPool
 
 Progress = Callable[[str, float | None], None]
-"""Told what is being done, and the part of it that is done (None where nobody can tell)."""
+"""Receives the current activity and its completed fraction (None if unknown)."""
 
 log = logging.getLogger(__name__)
 
-# How long a load takes that nobody has timed.
+# The assumed duration of a load that has not been timed.
 _FIRST_GUESS_NS = 5_000_000_000
 SEEK_S = 30.0
-# Python aborts where it ends while a thread is in a runtime's own code: a program that ends leaves
-# so much to it. `edgesdk run` does not wait.
-EXIT_S = 30.0  # a small board compiles a model for ten
+# Python aborts if it exits while a thread is in a runtime's native code, so an exiting program
+# waits this long. `edgesdk run` does not wait.
+EXIT_S = 30.0  # a small board needs ten seconds to compile a model
 Loaded = Callable[["LoadedModel | EdgeError"], None]
 
 
 def no_progress(what: str, part: float | None) -> None:
-    """Ignores what is being done: a :data:`Progress` for nobody."""
+    """Is a :data:`Progress` callback that does nothing."""
 
 
 def open_sessions(registry: ModelRegistry, config: NodeConfig, *, parallel: int = 1) -> ModelLoader:
@@ -79,11 +79,11 @@ def prepare_models(
     *,
     standing: bool = False,
 ) -> dict[str, KnownModel]:
-    """Downloads the models of *plan* whose files are not here, and loads all with *load* (see
+    """Downloads the missing models of *plan*, and loads all with *load* (see
     :meth:`ModelManager.own`). Returns them by card digest.
 
-    A *standing* node's models are loaded for every batch size: who will want them is not known yet.
-    Raises ModelError, BackendError, Cancelled, NetworkUnavailable; what was loaded stays loaded.
+    A *standing* node loads every batch size, because future streams are unknown. Raises ModelError,
+    BackendError, Cancelled or NetworkUnavailable; models that were already loaded stay loaded.
     """
     cards = {o.card_digest or "": o.model for o in plan.operators if isinstance(o.model, ModelCard)}
     missing = [card for card in cards.values() if not any(map(card.is_present, card.variants))]
@@ -103,8 +103,9 @@ def prepare_models(
 
 
 def _batches_wanted(plan: ExecutionPlan, digest: str) -> tuple[int, ...]:
-    """Returns the batch sizes that the model of the card *digest* may meet: 1 for one stream of
-    whole frames."""
+    """Returns the batch sizes that the model of the card *digest* may need: 1 for one stream of
+    whole frames.
+    """
     same = [operator for operator in plan.operators if operator.card_digest == digest]
     crops = any(len(operator.inputs) > 1 for operator in same)
     largest = MAX_GROUP if crops else min(MAX_GROUP, len(same))
@@ -114,11 +115,11 @@ def _batches_wanted(plan: ExecutionPlan, digest: str) -> tuple[int, ...]:
 class ModelManager:
     """Loads and unloads models while the node runs. Thread-safe.
 
-    ``models``, by card digest, is replaced and never changed; so is ``executions``, which says what
-    each model that was ever loaded runs as. *limit*: how many it may hold, as an accelerator's
-    memory does; None is no limit. What the node's own applications need is held whatever the limit
-    says, unless other nodes can do its work (*elsewhere*). *device*: an emulated one that all of
-    them run on; it has a limit of its own.
+    ``models`` (by card digest) and ``executions`` (the provenance of every model ever loaded) are
+    replaced, never mutated. *limit* is the maximum number of loaded models, as an accelerator's
+    memory imposes; None is unlimited. The node's own models are loaded regardless of the limit,
+    unless peers can run them (*elsewhere*). *device* is an emulated accelerator for all models,
+    with its own limit.
     """
 
     def __init__(
@@ -139,7 +140,7 @@ class ModelManager:
         self._device = device
         self._started = False
         self._own: AbstractSet[str] = frozenset()
-        self._lock = threading.Lock()  # of what is here
+        self._lock = threading.Lock()  # of the loaded models
         self._one_at_a_time = threading.Lock()
         self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
         self._took_ns: dict[str, int] = {}
@@ -154,8 +155,9 @@ class ModelManager:
         progress: Callable[[float, str], None] | None = None,
         cancel: threading.Event | None = None,
     ) -> LoadedModel:
-        """Returns the session of *card*, loaded now if it is not here. Raises ModelError,
-        BackendError, Cancelled."""
+        """Returns the session of *card*, loaded now if necessary. Raises ModelError, BackendError,
+        Cancelled.
+        """
         with self._one_at_a_time:
             found = self.models.get(card.digest)
             if found is not None:
@@ -167,7 +169,8 @@ class ModelManager:
             try:
                 if device is not None:
                     device.states(card)
-                    batches = (1,)  # it makes the batches, of results that are computed one by one
+                    # the emulator forms the batches; results are computed one by one
+                    batches = (1,)
                 found = self._sessions.load(card, batches=batches, progress=progress, cancel=cancel)
                 if device is not None:
                     found = StandInModel.for_model(found, device)
@@ -198,8 +201,9 @@ class ModelManager:
         progress: Callable[[float, str], None] | None = None,
         cancel: threading.Event | None = None,
     ) -> KnownModel:
-        """Returns a model that the node's own applications need: loaded, as by :meth:`load`, unless
-        there is no room for it here and other nodes can do its work."""
+        """Returns a model that the node's own applications need. It is loaded as by :meth:`load`,
+        unless there is no capacity and peers can run it.
+        """
         if self._elsewhere and self.full and card.digest not in self.models:
             return KnownModel.of(card)
         return self.load(card, batches=batches, progress=progress, cancel=cancel)
@@ -209,8 +213,9 @@ class ModelManager:
         return self._limit is not None and len(self.models) >= self._limit
 
     def check(self, wanted: Mapping[str, str]) -> None:
-        """Checks that a node alone can hold all models that it wants: names by card digest. Raises
-        BackendError."""
+        """Checks that a single node can hold all required models (names by card digest). Raises
+        BackendError.
+        """
         device = self._device
         if device is None or self._elsewhere or len(wanted) <= device.residents:
             return
@@ -223,11 +228,11 @@ class ModelManager:
         )
 
     def load_soon(self, card: ModelCard, done: Loaded = lambda result: None) -> int:
-        """Loads *card* on a thread of its own; returns when it will be ready (an estimate).
+        """Loads *card* on a separate thread, and returns the estimated completion time.
 
-        *done* is called there with the model, known to the scheduler, or with what went wrong.
-        Raises UsageError where the node holds as many models as it may, BackendError where an
-        emulated device knows nothing of this one.
+        *done* is called on that thread with the model, already registered with the scheduler, or
+        with the error. Raises UsageError at the model limit, and BackendError if an emulated device
+        has no times for the model.
         """
         with self._lock:
             if card.digest in self._loading:
@@ -271,14 +276,15 @@ class ModelManager:
         return self._took_ns.get(card.digest, _FIRST_GUESS_NS)
 
     def costs_ns(self, card: ModelCard) -> tuple[int, ...]:
-        """Returns what 1, 2, ... items of *card* take; empty where nobody knows. Raises
-        BackendError where an emulated device knows nothing of it."""
+        """Returns the costs of 1, 2, ... items of *card*; empty if unknown. Raises BackendError if
+        an emulated device has no times for it.
+        """
         if self._device is not None:
             return self._device.costs_ns(card)
         return self._costs_ns.get(card.digest, ())
 
     def ready_ns(self, digest: str) -> int | None:
-        """Returns when the load of *digest* that is under way will end; None if none is."""
+        """Returns when the load of *digest* in progress will end; None if none is."""
         with self._lock:
             return self._loading.get(digest, (None, None))[1]
 
@@ -287,8 +293,7 @@ class ModelManager:
             return sorted(name for name, _ in self._loading.values())
 
     def keep(self, own: AbstractSet[str]) -> None:
-        """Keeps the models *own*, which the node's applications need, and no others, from being
-        unloaded."""
+        """Pins exactly the models *own*, which the node's applications need, against unloading."""
         with self._lock:
             self._own = own
             if not self._started and self._device is None:
@@ -296,7 +301,7 @@ class ModelManager:
             self._started = True
 
     def _seek(self) -> None:
-        """Loads models on devices that come while the node runs."""
+        """Loads models on devices that appear while the node runs."""
         while not self._stop.wait(SEEK_S):
             for model in list(self.models.values()):
                 with self._one_at_a_time:
@@ -308,7 +313,7 @@ class ModelManager:
                         log.debug("no additional devices for %s: %s", model.name, error)
                         continue
                 if self._stop.is_set():
-                    model.unload()  # the node's own unloading may have come before it
+                    model.unload()  # the node may have unloaded it in the meantime
                 elif more:
                     names = ", ".join(one.runs_on for one in model.instances)
                     log.warning("model %s now runs on %s", model.name, names)
@@ -327,7 +332,7 @@ class ModelManager:
             if digest in self._own and not force:
                 return False
             with self._lock:
-                # Nobody new finds it from here on.
+                # Hide it from new requests first.
                 self.models = {d: m for d, m in self.models.items() if d != digest}
             if not self._executor_pool.remove_model(model, timeout):
                 with self._lock:
@@ -343,11 +348,13 @@ class ModelManager:
         return [name for digest, name in names.items() if self.unload(digest)]
 
     def settle(self, needed: Mapping[str, KnownModel], before: Iterable[str]) -> list[str]:
-        """Unloads what the node's applications do not need any more; returns the cards' names.
+        """Unloads the models that the node's applications no longer need, and returns their card
+        names.
 
-        *needed* are their models by card digest, *before* the digests of what they needed before.
-        In a cluster others may have come to need a model that this node does not: it goes only
-        where one that the node does need has no room. Those are loaded while others do their work.
+        *needed* holds their models by card digest, and *before* the digests that they needed
+        earlier. In a cluster, peers may use a model that this node no longer needs, so it is
+        unloaded only to make room for a needed one. Needed models load while peers run their
+        requests.
         """
         unused = self.models.keys() - needed.keys()
         if not self._elsewhere:

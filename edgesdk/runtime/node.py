@@ -70,22 +70,22 @@ from edgesdk.snapshot import NodeSnapshot, PoolView, Preview
 __all__ = ["Node", "Observer"]
 
 
-# SIGTERM allows 2 s for all of it. Capture stops meanwhile, in a thread of its own.
-# By when, after it began, each step gives up; idle ones take no time.
+# SIGTERM allows 2 s in total. These are the deadlines of the steps, from the start of the shutdown;
+# idle steps take no time. Capture stops concurrently on another thread.
 _FINISH_S = 0.5
 _EXECUTORS_S = 0.9
 _DISPATCHER_S = 1.3
 _SINKS_S = 1.7
 _SINKS_LEAST_S = 0.2
-# A reload: what was there before has ended by then, by itself or as dropped.
+# After a reload, the previous plan's frames have completed or been dropped within this time.
 _LEAVE_S = 6.0
 _SWITCH_S = 10.0
 _CLOSE_SINKS_S = 1.0
 _LOOK_S = 0.02
-# Each inference drives all else out of the processor's caches: where nobody waits for a result,
-# what is done around them is done for as many in one go as take so long.
+# Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
+# postprocessing are therefore grouped for as many inferences as fit into this time.
 _SERIAL_NS = 160_000_000
-# Frames that stay in their ring meanwhile are few: one lane must not take them all.
+# Few frames can stay in the ring meanwhile, and one lane must not take them all.
 _SERIAL_HELD_NS = 10_000_000
 
 
@@ -347,7 +347,7 @@ class Node(DeprecatedNodeMembers):
             closing.join(left(_DISPATCHER_S))
         self.pipeline_manager.identities.close()
         history = self.inference.history
-        # Side by side: a disk that hangs makes each of them wait for all of its time.
+        # In parallel: with a hung disk, each would wait for its full timeout.
         storing = threading.Thread(target=None if history is None else history.close, daemon=True)
         storing.start()
         self.result_store.close(max(_SINKS_LEAST_S, left(_SINKS_S)))
@@ -356,7 +356,7 @@ class Node(DeprecatedNodeMembers):
         if busy:
             atexit.register(lambda: [one.stop(EXIT_S) for one in busy])
         else:
-            # To unload a model waits for its inference; one that hangs has had its time.
+            # Unloading a model waits for its inference, and a hung one has already timed out.
             self.model_manager.close()
         self._finished.set()
 

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 _NO_CAMERA = "camera"
 Pairs = Mapping[tuple[str, str], int]
-"""By application and camera, the number of the reconfiguration that began them."""
+"""By application and camera, the number of the reconfiguration that started them."""
 
 
 def node_name(config: NodeConfig) -> str:
@@ -49,13 +49,16 @@ def cache_directory(config: NodeConfig) -> Path:
 
 
 class Changes(msgspec.Struct, frozen=True, kw_only=True):
-    """Lists what a reload changed: names of cameras, applications and models (cards), sorted.
+    """Lists what a reload changed, as sorted names of cameras, applications and model cards.
 
-    Cameras are those that an application runs on, or that are recorded. What is in no list went on
-    undisturbed. *settings_changed*: keys that now have another value, such as ``history.free``.
-    *cameras_moved*: those of the changed ones that were opened anew, as another incarnation.
-    *restart_needed*: what the file says otherwise than the one that this process began with, and
-    goes on without, such as ``node.threads``.
+    Cameras count if an application runs on them or they are recorded. Anything not listed kept
+    running.
+
+    Attributes:
+        settings_changed: Keys that have a new value, such as ``history.free``.
+        cameras_moved: The changed cameras that were reopened with a new incarnation.
+        restart_needed: Changed keys that take effect only after a restart, such as
+            ``node.threads``.
     """
 
     schema: Literal[1] = 1
@@ -75,7 +78,7 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
         return any(getattr(self, field) for field in self.__struct_fields__ if field != "schema")
 
     def __str__(self) -> str:
-        """Describes the changes for people: ``cameras added: door; apps removed: people``."""
+        """Describes the changes for the log: ``cameras added: door; apps removed: people``."""
         found = (
             f"{field.replace('_', ' ')}: {', '.join(getattr(self, field))}"
             for field in self.__struct_fields__
@@ -144,8 +147,9 @@ def _configured(name: str, entry: ApplicationConfig) -> Application[Any]:
 
 @dataclass(frozen=True, eq=False)
 class NodeSpec:
-    """Describes what a node runs: a configuration with what came beside it, its sources read and
-    its applications loaded."""
+    """Describes what a node runs: its configuration and extra arguments, with sources parsed and
+    applications loaded.
+    """
 
     config: Config
     cameras: Mapping[str, CameraConfig]
@@ -154,7 +158,7 @@ class NodeSpec:
     out: Path | None
 
     def check(self, before: NodeSpec | None = None) -> None:
-        """Checks that the local sources exist which *before* did not have. Raises CaptureError."""
+        """Checks that the local sources added since *before* exist. Raises CaptureError."""
         for name, source in self.sources.items():
             if before is None or self.moved(before, name):
                 try:
@@ -168,9 +172,9 @@ class NodeSpec:
         return compile_applications(pairs, resolve, since)
 
     def idle(self, resolve: Callable[[str], Card]) -> ExecutionPlan:
-        """Returns the plan of the applications that have no camera here, as if each had one: other
-        nodes may have the operators that they bring run here. Leaves out those that cannot be
-        compiled here."""
+        """Returns a plan of the applications that have no local camera, so that their operators can
+        run for peers. Applications that do not compile on this node are omitted.
+        """
         found: list[tuple[Application[Any], str]] = []
         for placement in self.placements:
             if not placement.cameras:
@@ -189,7 +193,7 @@ class NodeSpec:
         return [(p.application.name, camera) for p in self.placements for camera in p.cameras]
 
     def since(self, before: NodeSpec, then: Pairs, now: int) -> Pairs:
-        """Returns when each pair began: as *then* says where it goes on, else *now*."""
+        """Returns each pair's start: from *then* if it continues, otherwise *now*."""
         moved = {camera for camera in self.cameras if self.moved(before, camera)}
         return {pair: now if pair[1] in moved else then.get(pair, now) for pair in self.pairs}
 
@@ -212,11 +216,11 @@ def resolve(
     out: Path | None = None,
     standing: bool = False,
 ) -> NodeSpec:
-    """Returns what a node with *config* runs, with *apps*, *cameras* (URI by name) and *out* beside
-    it.
+    """Returns the specification of a node with *config* plus *apps*, *cameras* (URI by name) and
+    *out*.
 
-    Raises UsageError (GraphError, ConfigError), also where there is nothing to run, or an
-    application finds none of its cameras; a *standing* node waits for them.
+    Raises UsageError (GraphError, ConfigError). That includes having nothing to run, and an
+    application without any of its cameras, unless the node is *standing*.
     """
     every = {**config.cameras, **{n: CameraConfig(uri=uri) for n, uri in (cameras or {}).items()}}
     sources = {name: parse_source(camera.uri) for name, camera in every.items()}
@@ -232,8 +236,9 @@ def resolve(
 def compare(
     before: NodeSpec, after: NodeSpec, was: ExecutionPlan, now: ExecutionPlan, *, began_with: Config
 ) -> Changes:
-    """Returns what differs between two specifications and their plans, and, of what is read only
-    once, between *after* and what the node began with."""
+    """Returns the differences between two specifications and their plans. Settings that are read
+    only at start-up are compared with the node's initial ones.
+    """
     cameras, apps = set(was.cameras), {app for app, _ in was.outputs}
     then, later = set(now.cameras), {app for app, _ in now.outputs}
     cameras, then = cameras | _recorded(before.config), then | _recorded(after.config)
@@ -254,8 +259,9 @@ def compare(
 
 
 def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
-    """Returns what the results of each application on *camera* rest on: by when they are wanted,
-    what computes them, and where they go. Equal terms, equal results."""
+    """Returns everything that each application's results on *camera* depend on: deadline, operators
+    and sinks.
+    """
     found: dict[str, object] = {}
     for app in plan.applications_on(camera):
         said = plan.applications[app]

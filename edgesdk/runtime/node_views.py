@@ -113,7 +113,7 @@ def _operators(node: Node) -> dict[str, OperatorTiming]:
         p50, p99 = clock.latency.ms(0.5), clock.latency.ms(0.99)
         if p50 is None or p99 is None:
             continue
-        # Equal operators of two cameras have one id: the busier one's figures stand for both.
+        # Equal operators on two cameras share an id, so the busier one's figures are shown.
         name = f"{clock.kind} {clock.id[:8]}"
         known = found.get(name)
         if known is None or known.count < clock.latency.count:

@@ -33,15 +33,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MAX_STATE_BYTES = 64 << 10
-"""Of one operator, as msgpack."""
+"""Per operator, as msgpack."""
 
-_MAX_BYTES = 768 << 10  # of all that are handed over at once: a request holds 1 MiB
+_MAX_BYTES = 768 << 10  # per transfer; a request holds 1 MiB
 _MAX_DEPTH = 16
 _WAIT_S = 4.0
 WAIT_NS = 10_000_000_000
-"""So long a camera waits for states that were announced and do not come."""
+"""How long a camera waits for announced states."""
 
-_TRANSIT_NS = 60_000_000_000  # longer ago: not the same clock, whatever the machine says of itself
+# an older timestamp indicates a different clock, regardless of the boot id
+_TRANSIT_NS = 60_000_000_000
 
 Key = tuple[str, str]
 """A camera and an operator's id, which is the same on every node."""
@@ -60,7 +61,7 @@ class OperatorState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotMoved(msgspec.Struct, frozen=True, kw_only=True):
-    """Names an operator that starts anew, and says why."""
+    """Names an operator that starts without its state, and the reason."""
 
     camera: str
     operator: str
@@ -69,10 +70,10 @@ class NotMoved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StateBundle(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds what a node hands over of some streams, of *cameras*, at *taken_ns* of its
-    CLOCK_MONOTONIC.
+    """Holds the exported states of some streams of *cameras*, taken at *taken_ns*
+    (CLOCK_MONOTONIC).
 
-    *boot* names the run of its machine, whose agents have that clock in common.
+    *boot* identifies the machine's boot; agents with the same one share that clock.
     """
 
     states: list[OperatorState] = []
@@ -89,11 +90,11 @@ def export_states(
     runner: UserOperatorRunner,
     wait_s: float = _WAIT_S,
 ) -> StateBundle:
-    """Returns the states of *streams* (application, camera) as they are between two frames.
+    """Returns the states of *streams* (application, camera), taken between two frames.
 
-    *graphs* are those at work on *dispatcher*, *runner* calls the users' operators in them. Any
-    other thread; the streams go on. An operator that is in a step for longer than *wait_s* starts
-    anew elsewhere.
+    *graphs* are those running on *dispatcher*, and *runner* calls their custom operators. Call it
+    from another thread; the streams keep running. An operator whose step lasts longer than *wait_s*
+    is not exported.
     """
     wanted = [
         (graph.camera, stage)
@@ -116,8 +117,8 @@ def export_states(
             done = partial(keep, (camera, stage.planned.id))
             export = partial(_exported, stage.step)
             if stage.own:
-                # On the thread where its steps are. They may be many: streams leave machines that
-                # are too full.
+                # Export on the operator's thread, ahead of its queue, which may be long: streams
+                # migrate away from overloaded nodes.
                 runner.interject(stage.thread, export, done)
             else:
                 done(run_call(export))
@@ -148,8 +149,9 @@ def export_states(
 
 
 def states_of(bundle: StateBundle, now_ns: int) -> States:
-    """Returns the states of *bundle* by camera and operator. What was on its way from a machine
-    with another clock counts as if it had taken no time."""
+    """Returns the states of *bundle* by camera and operator. If the sender has another clock, the
+    transfer is assumed to have taken no time.
+    """
     ahead = now_ns - bundle.taken_ns
     if bundle.boot == _boot() != "" and 0 <= ahead < _TRANSIT_NS:
         ahead = 0
@@ -162,9 +164,10 @@ def import_states(
     feeds: Mapping[str, CameraFeed],
     dispatcher: FrameDispatcher,
 ) -> dict[str, int]:
-    """Gives *states* to those of *cameras* that wait for them, and lets these begin.
+    """Imports *states* into those of *cameras* that wait for them, and starts these.
 
-    Returns how many states each had. *feeds* are polled by *dispatcher*. Any other thread.
+    Returns the number of states per camera. *dispatcher* polls *feeds*. Call it from another
+    thread.
     """
     here = {camera: feeds[camera] for camera in cameras if camera in feeds}
     claimed: list[str] = []
@@ -184,11 +187,10 @@ def import_states(
 
 
 def restore(graph: StageGraph, states: States, before: StageGraph | None = None) -> None:
-    """Gives *states* that came from another node to those operators of *graph* that begin now:
-    those that *before* lacks.
+    """Imports *states* into the new operators of *graph*, those that *before* lacks.
 
-    What an operator does not take it goes without; that is logged. Behind a tracker that begins
-    anew nothing goes on either: its ids are not those that were counted.
+    An operator that rejects its state starts afresh, which is logged. So do all operators
+    downstream of a restarted tracker, because its ids no longer match the counted ones.
     """
     if not any(key[0] == graph.camera for key in states):
         return
@@ -212,7 +214,7 @@ def _restore_one(stage: Stage, camera: str, state: Any, ahead_ns: int) -> bool:
         if take_over is None:
             raise TypeError("the operator cannot import state")
         take_over(state, ahead_ns)
-    except Exception as error:  # the user's own code, and a state from elsewhere
+    except Exception as error:  # user code, with a state from another node
         log.warning("%s on %s starts without its earlier state: %s", stage.where, camera, error)
         stage.step = stage.planned.start()
         return False
@@ -229,8 +231,9 @@ def _boot() -> str:
 
 
 def _exported(step: Step | None) -> bytes:
-    """Returns the state of *step* as msgpack. Raises UsageError, and what the user's own code
-    does."""
+    """Returns the state of *step* as msgpack. Raises UsageError, and any exception from
+    user code.
+    """
     export: Callable[[], Any] | None = getattr(step, "export_state", None)
     if export is None:
         raise UsageError("the operator cannot export its state")

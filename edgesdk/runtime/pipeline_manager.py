@@ -27,11 +27,11 @@ from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink
 
-# A standing node's rings have room for inferences of applications that come later.
+# A standing node's rings have spare slots for applications that are added later.
 _SPARE_SLOTS = 4
-# So long what was replaced or removed may take to end by itself.
+# The time that replaced or removed pipelines get to finish their frames.
 _LEAVE_NS = 1_500_000_000
-# Their pictures are not coded: there is no stream to be kept as it came.
+# These sources deliver raw frames, so there is no encoded stream to record.
 _UNCODED = (Kind.RING, Kind.GST, Kind.SYNTHETIC)
 
 
@@ -52,12 +52,11 @@ class ReloadableHistory(FrameHistory, Protocol):
 
 @dataclass(frozen=True, eq=False)
 class PipelineDiff:
-    """Lists the differences between the running pipelines and those that *plan* wants.
+    """Lists the differences between the running pipelines and those of *plan*.
 
-    *pipelines*, by camera, are new; cameras that are not there go on as they are. Those of *begin*
-    are opened, those of *end* closed; a camera that is in both has another source. *replaced* has
-    the pipelines that nothing comes to any more. *recorded* has the folders of the cameras that
-    are recorded.
+    *pipelines* holds the new ones by camera; other cameras are unchanged. Cameras in *begin* are
+    opened and those in *end* closed; a camera in both has a new source. *replaced* holds the
+    pipelines that receive no more frames, and *recorded* the folders of the recorded cameras.
     """
 
     spec: NodeSpec
@@ -72,10 +71,10 @@ class PipelineDiff:
 class PipelineManager:
     """Manages the cameras of a node and their pipelines.
 
-    ``feeds``, ``polled`` (those included that are ending), ``result_streams`` and ``clocks`` are
-    replaced and never changed, so that any thread may read them. ``result_streams``, by application
-    and camera, has those that were removed too: their counts stay in the sums. What changes them
-    runs on the dispatcher, but for :meth:`prepare` and :meth:`disconnect`.
+    ``feeds``, ``polled`` (which includes cameras that are ending), ``result_streams`` and
+    ``clocks`` are replaced, never mutated, so any thread may read them. ``result_streams``, by
+    application and camera, includes removed ones, whose counts stay in the totals. Mutating methods
+    run on the dispatcher, except :meth:`prepare` and :meth:`disconnect`.
     """
 
     def __init__(
@@ -102,7 +101,8 @@ class PipelineManager:
         self._running: tuple[NodeSpec, ExecutionPlan] | None = None
         self._copied: frozenset[str] = frozenset()
         self._recorded: Mapping[str, str] = {}
-        self._copied_as: dict[str, int] = {}  # the incarnation, which no result tells the store
+        # the incarnation, which the store cannot learn from a result
+        self._copied_as: dict[str, int] = {}
         self._last_status: dict[str, CameraStatus] = {}
         self._finishing = False
 
@@ -114,16 +114,17 @@ class PipelineManager:
         sinks: Sequence[Sink],
         states: States,
     ) -> PipelineDiff:
-        """Makes the pipelines that *plan* wants and that do not run yet; what runs does not notice.
+        """Builds the pipelines of *plan* that are not yet running, without affecting the running
+        ones.
 
-        *models* are by card digest, *sinks* the plan's in its order; *states* go to operators that
-        begin. Raises AdmissionRefused and UsageError; then nothing is left of them.
+        *models* is keyed by card digest, *sinks* are the plan's in order, and *states* are imported
+        into new operators. Raises AdmissionRefused or UsageError, and then leaves nothing behind.
         """
         self._ledger.add(plan.outputs)
         here, running = self.feeds, self._running
         stay = {c for c in here if c in plan.cameras and running and not spec.moved(running[0], c)}
         recorded = self._folders(spec)
-        # A worker is told at its start whether it records.
+        # A worker's recording is configured when it starts.
         stay = {c for c in stay if recorded.get(c) == self._recorded.get(c)}
         diff = PipelineDiff(
             spec,
@@ -159,17 +160,18 @@ class PipelineManager:
         return diff
 
     def switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:
-        """Goes over to what *diff* wants: closes the cameras that end, opens those that begin, and
-        sends the frames of the others through their new pipelines.
+        """Applies *diff*: closes the cameras that end, opens new ones, and switches the others to
+        their new pipelines.
 
-        Frames of the cameras in *awaiting* pass unseen until the states of their operators came, or
-        until the instant that is given there."""
+        Cameras in *awaiting* skip frames until their operator states arrive, or until the time
+        given there.
+        """
         until_ns = time.monotonic_ns() + _LEAVE_NS
         history, self._recorded = self._inference.history, diff.recorded
         if isinstance(history, ReloadableHistory):
             history.apply(diff.spec.config, diff.recorded)
         copied = self._to_copy(diff)
-        # A camera with another source, or that is not only kept any more, is opened anew.
+        # A camera is reopened if its source changed, or if it is no longer only recorded.
         again = {name for name in self._copied if name not in copied or self._moved(diff, name)}
         self._running = diff.spec, diff.plan
         self.result_streams = {
@@ -225,9 +227,9 @@ class PipelineManager:
         return feed
 
     def _capture(self, spec: NodeSpec, camera: str, *, slots: int = 4, copy: bool = False) -> int:
-        """Starts to capture *camera*; returns the last of its incarnations before."""
+        """Starts capturing *camera*, and returns its last earlier incarnation."""
         history, before = self._inference.history, self._store.incarnations.get(camera, 0)
-        if history is not None:  # what nobody wrote down may still be on disk
+        if history is not None:  # the disk may hold incarnations that the journal lacks
             before = max(before, history.incarnation(camera), self._copied_as.get(camera, 0))
         self._supervisor.add(
             camera,
@@ -262,7 +264,7 @@ class PipelineManager:
         return self._running is None or diff.spec.moved(self._running[0], camera)
 
     def status(self, camera: str) -> CameraStatus:
-        """Returns what *camera* does, also where it is only kept. Any thread."""
+        """Returns the status of *camera*, even if it is only recorded. Any thread."""
         if camera in self.feeds:
             return self.feeds[camera].status
         if camera not in self._copied:
@@ -287,14 +289,14 @@ class PipelineManager:
         )
 
     def settled(self) -> bool:
-        """Returns whether all frames of the plans before have ended. Any thread."""
+        """Returns whether all frames of earlier plans have completed. Any thread."""
         stay = len(self.feeds)
         return all(feed.replaced for feed in self.polled[:stay]) and all(
             feed.ended for feed in self.polled[stay:]
         )
 
     def forget(self, diff: PipelineDiff) -> None:
-        """Forgets what only the plans before had, finished or not."""
+        """Discards the pipelines that only earlier plans had, finished or not."""
         for feed in self.polled[len(self.feeds) :]:
             feed.pipeline.abandon()
         self.polled = tuple(self.feeds.values())
@@ -302,7 +304,7 @@ class PipelineManager:
         self.clocks = {key: clock for key, clock in self.clocks.items() if key in used}
 
     def disconnect(self, pipelines: Iterable[CameraPipeline]) -> None:
-        """Removes the scheduler's streams of *pipelines*, to which nothing comes any more."""
+        """Removes the scheduler's streams of *pipelines*, which receive no more frames."""
         for pipeline in pipelines:
             self._inference.executor_pool.disconnect(pipeline.ports)
 
@@ -314,7 +316,7 @@ class PipelineManager:
             feed.finish()
 
     def abandon(self) -> None:
-        """Ends what is open as dropped (``shutdown``)."""
+        """Drops all frames in flight (``shutdown``)."""
         for feed in self.polled:
             feed.pipeline.abandon()
 

@@ -50,14 +50,16 @@ class PipelineServices(Protocol):
 
 
 class FrameHistory(Protocol):
-    """Remembers what was made of a camera's frames; :mod:`edgesdk.history` implements it.
+    """Stores and retrieves the values of a camera's frames; :mod:`edgesdk.history` implements it.
 
-    Called on the dispatcher: nothing here waits. *operator* is an operator's id. ``sink`` gets all
-    results; None if they are not kept. ``record`` returns the folder in which a camera's stream is
-    kept, empty if it is not; ``incarnation`` the last one of which anything is kept, or 0.
-    ``value`` returns what is known of the *count* pictures that an operator looks at, as ``values``
-    and ``made_by``, None if it has to be computed; ``gate`` whether one let a frame pass, None if
-    it has to look.
+    It is called on the dispatcher and must not block. *operator* is an operator id.
+
+    - ``sink`` receives all results; it is None if they are not stored.
+    - ``record`` returns the folder of a camera's recording, or is empty if it has none.
+    - ``incarnation`` returns the last incarnation with stored data, or 0.
+    - ``value`` returns the stored ``values`` and ``made_by`` of an operator's *count* images, or
+      None if they must be computed.
+    - ``gate`` returns whether a gate passed a frame, or None if that is not stored.
     """
 
     @property
@@ -80,14 +82,14 @@ class FrameHistory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """Says where the requests of one stage of one camera enter a scheduler.
+    """Describes where the requests of one stage of one camera enter a scheduler.
 
-    *group*: the most pictures of a request. *terms*: given where other nodes may do them too.
-    *exact*: see :class:`~edgesdk.runtime.request.Request`.
+    *group* is the maximum number of images per request. *terms* is set if they can be offloaded.
+    For *exact*, see :class:`~edgesdk.runtime.request.Request`.
     """
 
     stream: int
-    group: int  # pictures a request may have
+    group: int  # images per request
     model: Any  # a ModelRef
     options: tuple[tuple[str, Any], ...] = ()
     terms: Terms | None = None

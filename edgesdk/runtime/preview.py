@@ -15,17 +15,17 @@ from edgesdk.runtime.results import FrameResult
 from edgesdk.snapshot import PreviewFrame, PreviewShape
 from edgesdk.values import Detections
 
-# Results that come at least so often are shown with their own frames; else the picture goes on
-# between them, under the last boxes.
+# Results that arrive at least this often are shown on their own frames. Otherwise the video
+# continues between results, with the last boxes drawn on it.
 _RESULTS_EVERY_NS = 250_000_000
 _PICTURES_EVERY_NS = 60_000_000
-# So long boxes stay although the frames since then were dropped or failed.
+# How long boxes remain after the following frames were dropped or failed.
 _BOXES_STAY_NS = 2_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """What one application found last, by ``"application.output"``."""
+    """Holds one application's latest results, by ``"application.output"``."""
 
     sequence: int
     capture_utc_ns: int
@@ -35,11 +35,11 @@ class _Found:
 
 
 class LivePicture:
-    """Makes what a viewer of one camera sees; *close* is called with it at its end.
+    """Builds the preview of one camera; *close* is called with it when it ends.
 
-    An application's boxes stay until its next result: frames that were skipped, held or dropped
-    say nothing new. Time never runs backwards but for once, when results begin to come so fast that
-    they are shown with their own frames.
+    An application's boxes remain until its next result, since skipped, held and dropped frames add
+    no information. Time steps back only once, when results become frequent enough to be shown on
+    their own frames.
     """
 
     def __init__(self, close: Callable[[LivePicture], None] = lambda picture: None) -> None:
@@ -63,7 +63,7 @@ class LivePicture:
         shapes: Mapping[str, Sequence[PreviewShape]],
         now_ns: int,
     ) -> None:
-        """Takes a frame that has ended, with its results: none if it was skipped or held.
+        """Adds a completed frame, with its results: none if it was skipped or held.
 
         *shapes* has the lines and zones of each application that runs on the camera. Pixels are
         copied, so that no slot of the ring is held.
@@ -99,7 +99,7 @@ class LivePicture:
         )
 
     def _take(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
-        """Keeps what *results* found. Returns whether there was anything new."""
+        """Stores the outputs of *results*. Returns whether any were new."""
         new = False
         for result in results:
             app = result.record.app
@@ -114,9 +114,9 @@ class LivePicture:
 
 
 class Previews:
-    """Keeps the newest picture of each camera that somebody looks at.
+    """Holds the newest frame of each camera with an open preview.
 
-    *keep* is told whether a camera's pixels are wanted; *plan* gives what runs now.
+    *keep* is notified whether a camera's pixels are needed. *plan* returns the running plan.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class Previews:
         self._pictures: dict[str, set[LivePicture]] = {}
 
     def open(self, camera: str) -> LivePicture:
-        """Starts to look at *camera*, until the picture is closed."""
+        """Opens a preview of *camera*."""
         picture = LivePicture(partial(self._forget, camera))
         with self._lock:
             self._pictures.setdefault(camera, set()).add(picture)
@@ -147,7 +147,7 @@ class Previews:
     def show(
         self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
     ) -> None:
-        """Shows a frame that has ended, with its results, to whoever looks at *camera*."""
+        """Passes a completed frame and its results to the previews of *camera*."""
         with self._lock:
             pictures, plan = self._pictures.get(camera), self._plan()
             if pictures and plan is not None:
@@ -156,7 +156,7 @@ class Previews:
                     picture.update(info, view, results, shapes, now)
 
     def close(self) -> None:
-        """Shows nothing more."""
+        """Stops updating all previews."""
         with self._lock:
             self._pictures.clear()
 

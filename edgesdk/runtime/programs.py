@@ -33,7 +33,9 @@ _DATE = (1980, 1, 1, 0, 0, 0)
 
 @dataclass(frozen=True, slots=True)
 class PackedProgram:
-    """Holds a program as it travels. *address*: what an assignment calls the application."""
+    """Holds a program packed for transfer. *address* is the application's address in an
+    assignment.
+    """
 
     sha256: str
     data: bytes
@@ -41,11 +43,11 @@ class PackedProgram:
 
 
 def pack_program(address: str) -> PackedProgram | None:
-    """Packs the program behind ``FILE.py:NAME``; None for a module's, which is installed.
+    """Packs the program behind ``FILE.py:NAME``. Returns None for an installed module.
 
-    That is the file, with the modules beside it that it has imported in this process; of a folder
-    that is a program (see :func:`~edgesdk.graph.application.program_folder`) all. Equal files give
-    equal bytes. Raises ProgramError.
+    The archive holds the file and the neighbouring modules that it has imported in this process, or
+    the whole folder if that is a program (see :func:`~edgesdk.graph.application.program_folder`).
+    Equal files produce identical bytes. Raises ProgramError.
     """
     where, _, name = address.rpartition(":")
     if not where.endswith(".py"):
@@ -132,17 +134,18 @@ class _Piece(msgspec.Struct, frozen=True):
 
 
 class ProgramStore:
-    """Keeps the programs that operators put on this node, in *folder*. Thread-safe."""
+    """Stores the programs that administrators upload to this node, in *folder*. Thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._lock = threading.Lock()
 
     def put(self, document: Any) -> int:
-        """Takes a piece of a zip: ``sha256`` and ``size`` of the whole, ``offset``, ``data``.
+        """Accepts a chunk of a zip: ``sha256`` and ``size`` of the whole file, ``offset`` and
+        ``data``.
 
-        Returns how many bytes are there by now: where to go on. A program that is there already
-        has them all. Raises ProgramError.
+        Returns the number of bytes received so far, which is the offset to resume at. For a program
+        that is already stored, that is its size. Raises ProgramError.
         """
         try:
             piece = msgspec.convert(document, _Piece)
@@ -176,8 +179,9 @@ class ProgramStore:
             return piece.size
 
     def address(self, app: str) -> str:
-        """Returns the file of an application that a program brought: ``program/SHA256/FILE:NAME``;
-        others as they are. Raises ConfigError where the program is not here."""
+        """Resolves ``program/SHA256/FILE:NAME`` to the application's file, and returns other
+        addresses unchanged. Raises ConfigError if the program is not stored.
+        """
         if not re.match(rf"{_PREFIX}[0-9a-f]{{64}}/", app):
             return app
         check_folder(self._folder, _FORMAT, ConfigError)
@@ -187,7 +191,7 @@ class ProgramStore:
         return str(self._folder.absolute() / digest / rest)
 
     def _discard_oldest(self) -> None:
-        """Makes room: beyond 64 programs those longest unused go."""
+        """Evicts the least recently used programs beyond 64."""
         found = [path for path in self._folder.iterdir() if not path.name.startswith(".")]
         found.sort(key=lambda path: path.stat().st_mtime, reverse=True)
         for path in found[_MAX_PROGRAMS:]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from edgesdk.core.sched import Reservation, Scheduler, SchedulerFull
 from edgesdk.runtime.request import Runnable, batch_sizes
 
-# So long after its release the scheduler forgets a reservation.
+# The scheduler discards a reservation this long after its release time.
 _GRACE_NS = 100_000_000
 
 
@@ -48,10 +48,11 @@ class Reservations:
         return reserved.ends_ns
 
     def make(self, model: Runnable, items: int, **when: int) -> GroupReservation | None:
-        """Reserves time that is kept if it is claimed by the release; None where that would break
-        another reservation.
+        """Reserves time that is guaranteed if it is claimed by the release time. Returns None if
+        that would break another reservation.
 
-        *when*: ``release_ns``, ``deadline_ns`` and ``now_ns``, as in :meth:`Scheduler.reserve`.
+        *when* holds ``release_ns``, ``deadline_ns`` and ``now_ns``, as in
+        :meth:`Scheduler.reserve`.
         """
         self._forget_expired(when["now_ns"])
         reserved = self._make(model, items, **when)
@@ -65,7 +66,7 @@ class Reservations:
         return self._open.pop(reserved.reservations[0].id, None) is not None
 
     def cancel(self, reserved: GroupReservation) -> None:
-        """Gives the time back; does nothing where it was claimed or has expired."""
+        """Releases the reservation. Does nothing if it was claimed or has expired."""
         if self.take(reserved):
             self._cancel(reserved.reservations)
 

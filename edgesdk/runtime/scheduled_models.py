@@ -54,8 +54,12 @@ class ScheduledModels:
             self._register(model, lower)
 
     def align(self, model: Runnable, lane: int, device: DeviceState) -> None:
-        """Gives other lanes of *device* the estimate of *lane* where theirs is more than twice as
-        high: one slow inference made it so, and would keep all later ones from correcting it."""
+        """Copies the estimate of *lane* to other lanes of *device* whose estimate is more than
+        twice as high.
+
+        Such an estimate comes from one slow inference, and would keep the lane from running the
+        inferences that could correct it.
+        """
         number, lanes = self.numbers.get(model), self._lanes.get(model, ())
         if number is not None and lane in lanes:
             cost = {other: self._scheduler.cost(number, 1, device=other) for other in lanes}
@@ -64,7 +68,7 @@ class ScheduledModels:
                     self._scheduler.set_device(number, other, self._costs(model, lane))
 
     def update(self, device: DeviceState) -> None:
-        """Takes *device* from the models if it is lost, else gives it back to them."""
+        """Removes *device* from the models' lanes if it is lost, and otherwise restores it."""
         for model, number in self.numbers.items():
             costs = self._failover.costs_ns(model)
             lanes = set(self._lanes[model])
@@ -95,8 +99,9 @@ class ScheduledModels:
         self.numbers[model], self._lanes[model] = number, list(costs)
 
     def _costs(self, model: Runnable, lane: int, part: float = 1.0) -> list[int]:
-        """Returns *part* of the upper estimates of batches of 1, 2, ... on *lane*. Of what was
-        measured, a larger batch may seem the cheaper one: here none is."""
+        """Returns *part* of the upper estimates of batches of 1, 2, ... on *lane*, made
+        non-decreasing: in measurements, a larger batch can appear cheaper.
+        """
         number, upper = self.numbers[model], self._scheduler.cost_upper
         sizes = range(1, model.max_batch + 1)
         return list(

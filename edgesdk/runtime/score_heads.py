@@ -35,8 +35,9 @@ _SPREAD, _TENTH = 0x9E3779B1, (1 << 32) // 10
 
 
 class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the heads of the model called *name* on a camera: those that were *accepted*, of which
-    the last one counts, and one on *trial*, which serves a tenth of the frames."""
+    """Holds the score heads of the model *name* on a camera: the *accepted* ones, of which the last
+    is active, and one on *trial*, which serves a tenth of the frames.
+    """
 
     name: str
     accepted: tuple[ScoreHead, ...] = ()
@@ -44,15 +45,15 @@ class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def head(self) -> ScoreHead | None:
-        """Returns the one that counts."""
+        """Returns the active head."""
         return self.accepted[-1] if self.accepted else None
 
     def accept(self, head: ScoreHead) -> AdaptedModel:
-        """Returns it with *head* in force."""
+        """Returns a copy with *head* active."""
         return AdaptedModel(name=self.name, accepted=(*self.accepted, head)[-_KEPT:])
 
     def undo(self) -> AdaptedModel:
-        """Returns it without what came last."""
+        """Returns a copy without the most recent head."""
         kept = self.accepted if self.trial is not None else self.accepted[:-1]
         return AdaptedModel(name=self.name, accepted=kept)
 
@@ -68,7 +69,7 @@ def check_heads(state: Path) -> None:
 
 
 def read_heads(state: Path, camera: str) -> dict[str, AdaptedModel]:
-    """Returns what was learnt on *camera*, by the card's digest; *state* is the node's folder."""
+    """Returns the score heads of *camera* by card digest; *state* is the node's state directory."""
     file = state / "heads" / f"{camera}.json"
     try:
         check_heads(state)
@@ -84,9 +85,10 @@ def read_heads(state: Path, camera: str) -> dict[str, AdaptedModel]:
 
 
 def write_heads(state: Path, camera: str, digest: str, model: AdaptedModel) -> Path:
-    """Keeps the heads of the model whose card has *digest*. Returns the file.
+    """Saves the heads of the model whose card has *digest*. Returns the file.
 
-    Raises OSError, and UsageError where the stored heads have a newer format."""
+    Raises OSError, and UsageError where the stored heads have a newer format.
+    """
     mark_folder(state / "heads", _FORMAT)
     file = state / "heads" / f"{camera}.json"
     write_atomically(file, msgspec.json.encode({**read_heads(state, camera), digest: model}))
@@ -94,7 +96,7 @@ def write_heads(state: Path, camera: str, digest: str, model: AdaptedModel) -> P
 
 
 class Rescoring(NamedTuple):
-    """Waits with a small copy of a frame for what a detector finds in it."""
+    """Holds a small copy of a frame until its detections are available for rescoring."""
 
     head: ScoreHead
     picture: NDArray[np.uint8]
@@ -103,11 +105,13 @@ class Rescoring(NamedTuple):
     gain: float
 
     def options(self, options: tuple[tuple[str, Any], ...]) -> tuple[tuple[str, Any], ...]:
-        """Returns the decoder's *options*, such that it keeps what the head may raise."""
+        """Returns the decoder's *options*, lowered to keep detections whose score the head may
+        raise.
+        """
         return tuple((k, min(v, FLOOR) if k == "score" else v) for k, v in options)
 
     def lit(self, view: FrameView) -> FrameView:
-        """Returns *view* as bright as the detector should see it."""
+        """Returns *view* with the brightness that the detector should receive."""
         return FrameView(brightened(view.image, self.gain), view.colour, view.box)
 
     def scored(self, found: Detections) -> Detections:
@@ -115,7 +119,7 @@ class Rescoring(NamedTuple):
         return self.head.scored(found, self.picture, self.width, self.least)
 
     def made_by(self, provenance: Provenance) -> Provenance:
-        """Returns *provenance* with the head's name: other bytes, another execution."""
+        """Returns *provenance* with the head's name and a different execution id."""
         return msgspec.structs.replace(
             provenance,
             card=f"{provenance.card}+{self.head.digest}",
@@ -132,8 +136,9 @@ def is_rescored(made_by: Sequence[Provenance]) -> bool:
 
 
 class ScoreHeads:
-    """Knows the heads of all cameras. Owned by the dispatcher; a file that changes counts within
-    two seconds."""
+    """Holds the score heads of all cameras. Owned by the dispatcher. A changed file takes effect
+    within two seconds.
+    """
 
     def __init__(self, state: Path) -> None:
         self._state = state
@@ -156,7 +161,7 @@ class ScoreHeads:
     def look(
         self, camera: str, planned: PlannedOperator, info: FrameInfo, view: FrameView
     ) -> Rescoring | None:
-        """Returns what will score anew what *planned* finds in a frame; None without a head."""
+        """Returns the rescoring for the detections of *planned* in a frame; None without a head."""
         model = self.adapted(camera, planned)
         head = None if model is None else model.chosen(info.sequence)
         if head is None:

@@ -24,7 +24,7 @@ _numbers = itertools.count(1)
 
 
 def shm_name() -> str:
-    """Returns a name for a ring or bell of this process, another one at each call."""
+    """Returns a new unique name for a ring or bell of this process."""
     return f"agent-{os.getpid()}-{next(_numbers)}"
 
 

@@ -36,7 +36,7 @@ from edgesdk.models.wire import travels
 from edgesdk.runtime.executor import Executor
 from edgesdk.runtime.request import Execution, OperatorCall, Outcome, Times, version_of
 
-# As of a model that nobody has run: too much would keep it from being tried.
+# The initial cost of an operator that has never run. A high value would keep it from being tried.
 _GUESS_NS = 50_000_000
 
 log = logging.getLogger(__name__)
@@ -44,15 +44,15 @@ log = logging.getLogger(__name__)
 # Calls that may wait for one application; further frames are dropped ("queue").
 _WAITING = 32
 _QueuedCall = tuple[Callable[[], Any], Callable[[Outcome], None]]
-"""What is called, and who is told what came of it, on the application's thread."""
+"""A call, and its completion callback on the application's thread."""
 _LEAVE_S = 1.0
 
 
 class RemoteOperator:
-    """Runs *planned*, a user's operator without state, for any camera of a cluster. Thread-safe.
+    """Runs the stateless custom operator *planned* for any camera of a cluster. Thread-safe.
 
-    *run* calls what it is given on the application's own thread, and returns or raises what that
-    does. Implements :class:`~edgesdk.runtime.request.Runnable`.
+    *run* executes a function on the application's thread, and returns its result or raises its
+    exception. Implements :class:`~edgesdk.runtime.request.Runnable`.
     """
 
     max_batch = 1
@@ -79,32 +79,32 @@ class RemoteOperator:
         return (self,)
 
     def revive(self) -> None:
-        """Does nothing: what Python runs on does not go away."""
+        """Does nothing: the CPU cannot be lost."""
 
     def execution(self, node: str = "") -> Execution:
         return msgspec.structs.replace(self._execution, node=node)
 
     def shrink(self, pictures: Sequence[OperatorCall]) -> list[OperatorCall]:
-        """Returns the calls with copies of those pixels that they look at."""
+        """Returns the calls with copies of the pixels that they read."""
         return [self._detached(call, copy=True) for call in pictures]
 
     def encode(
         self, pictures: Sequence[OperatorCall], *, exact: bool = False
     ) -> tuple[Any, Sequence[Any]]:
-        # Parts of frames are laid out anew in any case: sums over an array depend on its strides.
+        # Regions of frames are always copied, because sums over an array depend on its strides.
         return [self._detached(call, copy=False) for call in pictures], [None] * len(pictures)
 
     def infer(self, inputs: Sequence[OperatorCall], ready_ns: int = 0) -> list[Any]:
         values = [self._run(partial(self._step.step, *call.values, call.info)) for call in inputs]
         if not self._seen:
-            # Nothing announces what it gives: the first values tell.
+            # It has no return annotation, so the first values decide.
             self._seen, self.travels = True, all(map(travels, values))
         return values
 
     def decode(
         self, outputs: Any, geometries: Sequence[Any], options: tuple[tuple[str, Any], ...]
     ) -> Sequence[Any]:
-        # The first call pays for what the operator imports: the next one tells what they take.
+        # The first call includes the operator's imports, so only later ones are representative.
         self.settled = True
         values: Sequence[Any] = outputs
         return values
@@ -120,8 +120,7 @@ class RemoteOperator:
 
 
 def execution_of(operator: Operator[Any, Any]) -> Execution:
-    """Returns what produces the bytes of *operator*'s values on this node, whose name it leaves
-    out."""
+    """Returns the local execution of *operator*, without the node name."""
     return Execution(
         node="",
         model=operator.source,
@@ -174,8 +173,7 @@ class _Calls(queue.Queue[_QueuedCall | None]):
 
 
 class UserOperatorRunner:
-    """Calls the operators that applications bring, on threads with names, such as ``people/door``.
-    Thread-safe."""
+    """Calls custom operators on named threads, such as ``people/door``. Thread-safe."""
 
     def __init__(self, post: Callable[[list[Callable[[], None]]], None]) -> None:
         self._post = post
@@ -189,8 +187,9 @@ class UserOperatorRunner:
         *,
         lossless: bool = False,
     ) -> None:
-        """Runs *function* on *thread*; *done* is posted with its value or error. lossless: however
-        many wait there, since the caller bounds them."""
+        """Runs *function* on *thread*, and posts *done* with its value or error. If *lossless*, the
+        queue has no limit, because the caller bounds it.
+        """
         calls = self._calls(thread)
         if lossless or calls.qsize() < _WAITING:
             calls.put((function, self._posting(done)))
@@ -204,8 +203,9 @@ class UserOperatorRunner:
         self._calls(thread).put_first((function, self._posting(done)))
 
     def run(self, thread: str, function: Callable[[], Any]) -> Any:
-        """Returns what *function* gives on *thread*, before all that wait there. Raises
-        what it raises, and Cancelled where the node was stopped meanwhile."""
+        """Runs *function* on *thread* ahead of queued calls, and returns its result or raises its
+        exception. Raises Cancelled if the node stops first.
+        """
         ended: queue.SimpleQueue[Outcome] = queue.SimpleQueue()
         self._calls(thread).put_first((function, ended.put))
         outcome = ended.get()
@@ -232,7 +232,7 @@ class UserOperatorRunner:
         return sum(calls.qsize() for calls in self._queues.values())
 
     def stop(self) -> None:
-        """Drops what waits (``shutdown``) and ends the threads after the call they are in."""
+        """Drops queued calls (``shutdown``), and stops each thread after its current call."""
         for calls in self._queues.values():
             while True:
                 try:
@@ -251,9 +251,10 @@ class UserOperatorRunner:
 
 
 def run_call(function: Callable[[], Any]) -> Outcome:
-    """Returns what came of *function*: its value or error, and how long it took."""
-    # No variable holds the outcome: an error's traceback holds this function's, and they would keep
-    # each other, and the camera's frame in its ring, until a garbage collection that may not come.
+    """Calls *function*, and returns its value or error and its duration."""
+    # Do not bind the outcome to a variable: an error's traceback references this frame, and the
+    # cycle would hold the camera frame's ring slot until the next garbage collection, if there is
+    # one.
     started = time.monotonic_ns()
     try:
         return Outcome(values=[function()], times=Times(infer=time.monotonic_ns() - started))
@@ -262,16 +263,16 @@ def run_call(function: Callable[[], Any]) -> Outcome:
 
 
 def placeable(operator: PlannedOperator) -> bool:
-    """Returns whether *operator* is a user's own that may run on any node: one without state."""
+    """Returns whether *operator* is a stateless custom operator, which may run on any node."""
     return operator.custom is not None and operator.role == "value"
 
 
 class OperatorRegistry:
-    """Knows the users' operators without state that this node can run, and has an executor for each
+    """Holds the stateless custom operators that this node can run, with one executor per
     application.
 
-    ``executors``, by application, is replaced and never changed. Changed by one thread at a time;
-    read by any. *report* is the executors'.
+    ``executors``, by application, is replaced, never mutated. One thread at a time may change the
+    registry; any may read it. *report* is passed to the executors.
     """
 
     def __init__(
@@ -290,7 +291,7 @@ class OperatorRegistry:
         return frozenset(self._operators)
 
     def add(self, plans: Iterable[ExecutionPlan]) -> frozenset[str]:
-        """Adds those of *plans*; returns their ids."""
+        """Adds the operators of *plans*, and returns their ids."""
         wanted = {o.id: o for plan in plans for o in plan.operators if placeable(o)}
         for planned in wanted.values():
             if planned.id not in self._operators:
@@ -310,7 +311,7 @@ class OperatorRegistry:
         return frozenset(wanted)
 
     def keep(self, wanted: AbstractSet[str]) -> None:
-        """Removes those that are not *wanted*; what runs of them comes to its end."""
+        """Removes the operators that are not *wanted*. Running calls complete."""
         gone = {key: found for key, found in self._operators.items() if key not in wanted}
         if not gone:
             return
@@ -331,7 +332,7 @@ class OperatorRegistry:
                 )
 
     def stop(self) -> None:
-        """Begins nothing new. Waits for nothing: users' code takes the time that it takes."""
+        """Stops starting calls. It does not wait for user code, which may take arbitrarily long."""
         for executor in self.executors.values():
             executor.stop(0.0)
 

@@ -29,7 +29,7 @@ _ALLOW, _REFUSE, _UNKNOWN, _KILL = 0x7FFF0000, 0x00050001, 0x00050026, 0x8000000
 _CLONE_THREAD = 0x00010000
 _X32 = 0x40000000
 
-# What OpenCV does with windows, and a script need not notice that there are none.
+# OpenCV's window functions, which are stubbed so that scripts run unchanged.
 _WINDOWS = (
     *("namedWindow", "moveWindow", "resizeWindow", "destroyWindow", "destroyAllWindows"),
     *("setWindowTitle", "setWindowProperty", "setMouseCallback", "setTrackbarPos"),
@@ -37,7 +37,7 @@ _WINDOWS = (
 
 
 class _Numbers(NamedTuple):
-    """Numbers of system calls of one architecture, and the architecture's own."""
+    """Holds an architecture's audit id and system call numbers."""
 
     architecture: int
     clone: int
@@ -45,8 +45,8 @@ class _Numbers(NamedTuple):
 
 
 _CLONE3 = 435
-# fork, vfork, sched_setaffinity, ptrace, unshare, setns; what keeps memory that no limit counts
-# (shmget, semget, msgget); what has the kernel work for the process or looks into others
+# fork, vfork, sched_setaffinity, ptrace, unshare, setns; calls that allocate memory outside the
+# limits (shmget, semget, msgget); and calls that run kernel work or inspect other processes
 # (io_uring_setup, bpf, perf_event_open, userfaultfd, keyctl, add_key, request_key).
 _NUMBERS: Mapping[str, _Numbers] = {
     "x86_64": _Numbers(
@@ -61,8 +61,9 @@ _NUMBERS: Mapping[str, _Numbers] = {
 
 
 def main() -> None:
-    """Runs the script ``sys.argv[1]`` on the processor ``sys.argv[2]``, and ends with 1 and its
-    traceback where it raises."""
+    """Runs the script ``sys.argv[1]`` on the CPU ``sys.argv[2]``. On an exception, prints the
+    traceback and exits with code 1.
+    """
     script, processor = sys.argv[1], int(sys.argv[2])
     confine(processor)
     import cv2
@@ -71,11 +72,11 @@ def main() -> None:
 
     cv2.setNumThreads(1)
     _replace_video_and_windows(cv2, camera)
-    sys.argv = [script, "0"]  # as people call OpenCV's first camera
+    sys.argv = [script, "0"]  # the usual name of OpenCV's first camera
     argparse.ArgumentParser.parse_known_args = _without_arguments  # type: ignore[assignment]
     folder = os.path.dirname(script)
     sys.path.insert(0, folder)
-    os.chdir(folder)  # what a script reads beside itself, it often names without a folder
+    os.chdir(folder)  # scripts often open neighbouring files by relative path
     try:
         runpy.run_path(script, run_name="__main__")
     except SystemExit as error:
@@ -88,8 +89,11 @@ def main() -> None:
 
 
 def confine(processor: int) -> None:
-    """Bounds memory, threads and files of this process, keeps it on one processor, and has the
-    kernel refuse it other processes. Raises OSError where the kernel cannot."""
+    """Limits this process's memory, threads and files, pins it to one CPU, and forbids new
+    processes.
+
+    Raises OSError if the kernel does not support that.
+    """
     os.nice(5)
     os.sched_setaffinity(0, {processor})
     for what, limit in (
@@ -100,14 +104,14 @@ def confine(processor: int) -> None:
     ):
         resource.setrlimit(what, (limit, limit))
     release = tuple(int(part) for part in platform.release().split(".")[:2])
-    if release >= (5, 14):  # before, it counts all processes of the user
+    if release >= (5, 14):  # older kernels count all processes of the user
         resource.setrlimit(resource.RLIMIT_NPROC, (_THREADS, _THREADS))
     _filter_system_calls(_NUMBERS[platform.machine()])
 
 
 def _filter_system_calls(numbers: _Numbers) -> None:
-    # Each instruction: code, how many to skip if true, if false, and its operand. glibc asks for
-    # clone where clone3 is unknown; the flags of clone3 cannot be seen from here.
+    # Each instruction is: code, jump if true, jump if false, operand. The filter cannot read
+    # clone3's flags, so it reports clone3 as unknown, and glibc falls back to clone.
     program = [
         (_LOAD, 0, 0, 4),
         (_EQUAL, 1, 0, numbers.architecture),
@@ -142,8 +146,9 @@ def _filter_system_calls(numbers: _Numbers) -> None:
 
 
 def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
-    """Gives a script the camera for any video that it opens, and makes what it shows or writes
-    pictures of its result, since nobody sees windows and no file is kept."""
+    """Redirects any video that a script opens to the camera, and turns the images that it shows or
+    writes into result fields, since the sandbox has no windows and keeps no files.
+    """
 
     def show(name: str, image: Any) -> None:
         if image.dtype.kind == "f":  # as OpenCV shows them: 0 is black, 1 is white
@@ -156,7 +161,7 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
         return True
 
     class Writer:
-        """Takes frames as cv2.VideoWriter does: each is a picture of its frame's result."""
+        """Replaces cv2.VideoWriter: each written frame becomes an image in the current result."""
 
         fourcc = staticmethod(cv2.VideoWriter_fourcc)
 
@@ -174,10 +179,10 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
             write(self._path, image)
 
         def release(self) -> None:
-            """Has nothing to end."""
+            """Does nothing."""
 
     class Cascade(cv2.CascadeClassifier):  # type: ignore[misc]  # cv2 has no types here
-        """Finds OpenCV's own cascades wherever the script's author had them."""
+        """Finds OpenCV's bundled cascades, regardless of the path in the script."""
 
         def __init__(self, path: str = "") -> None:
             super().__init__()
@@ -195,7 +200,7 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
     cv2.getWindowProperty = lambda *arguments: 1.0  # nobody closes it
     cv2.createTrackbar = lambda name, window, value, *rest: positions.update({name: value or 0})
     cv2.getTrackbarPos = lambda name, window: positions.get(name, 0)
-    # The video that the script once played is not here, and not needed.
+    # The video file that the script was written for is neither present nor needed.
     cv2.samples.findFile = lambda path, *rest, **named: cv2.samples.findFileOrKeep(path)
     for name in _WINDOWS:
         setattr(cv2, name, lambda *arguments: None)
@@ -207,7 +212,9 @@ _parse = argparse.ArgumentParser.parse_known_args
 def _without_arguments(
     parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None
 ) -> Any:
-    """Parses as the original does, but demands nothing of a command line that nobody wrote."""
+    """Parses as the original does, but treats no argument as required, since there is no command
+    line.
+    """
     if args is None:
         args = []
         for action in parser._actions:

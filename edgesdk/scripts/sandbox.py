@@ -38,7 +38,7 @@ _WORDS, _PIPE = 4096, 1 << 16
 _PAUSE_S = 0.005
 
 _START = "from edgesdk.scripts.runner import main; main()"
-# Where memory runs out, a script ends before the node does.
+# When memory runs out, the kernel kills a script before the node.
 _FIRST_TO_GO = ("sh", "-c", 'echo 1000 > /proc/self/oom_score_adj; exec "$@"', "sh")
 _MACHINES = ("x86_64", "aarch64")
 _ENVIRONMENT = {
@@ -87,7 +87,9 @@ def _sandbox(*shown: Path, told_by: int | None = None) -> list[str]:
 
 
 def _child(told: int) -> int:
-    """Reads what bubblewrap says of its child, and closes *told*; 0 where it could not make one."""
+    """Reads the child's pid from bubblewrap, and closes *told*. Returns 0 if no child
+    was created.
+    """
     with open(told, "rb") as file:
         try:
             return int(msgspec.json.decode(file.read())["child-pid"])
@@ -110,7 +112,7 @@ def _python() -> tuple[Path, ...]:
 
 
 def _is_deep(value: Any) -> bool:
-    """Says whether *value* has more levels than those can follow who read results."""
+    """Returns whether *value* is nested more deeply than consumers of results can handle."""
     level = [value]
     for _ in range(_LEVELS):
         held = [one.values() if isinstance(one, dict) else one for one in level]
@@ -119,10 +121,11 @@ def _is_deep(value: Any) -> bool:
 
 
 class ScriptProcess:
-    """Runs a script on one camera. Not thread-safe; it ends with the thread that made it.
+    """Runs a script on one camera. Not thread-safe. The process exits with the thread that created
+    it.
 
-    shown: the script's folder, or the script alone. Raises ProgramError where it does not begin to
-    read its camera.
+    *shown* is the path visible in the sandbox: the script's folder, or only the script. Raises
+    ProgramError if the script does not start reading its camera.
     """
 
     def __init__(self, script: Path, shown: Path) -> None:
@@ -160,8 +163,11 @@ class ScriptProcess:
             raise ProgramError(f"{script.name}: exited without reading a frame")
 
     def look(self, header: FrameHeader, pixels: NDArray[np.uint8]) -> dict[str, Any]:
-        """Shows the script a frame, and returns what it saved. Raises ProgramError with its
-        traceback where it fails, or takes longer than 10 s; it has ended then."""
+        """Sends the script a frame, and returns the fields that it saved.
+
+        If the script fails or takes longer than 10 s, it is terminated and ProgramError is raised
+        with its traceback.
+        """
         with self._within(FRAME_S, f"took more than {FRAME_S:g} s for a frame"):
             said = msgspec.msgpack.encode(header)
             self._socket.sendall(LENGTH.pack(len(said)) + said)
@@ -171,7 +177,7 @@ class ScriptProcess:
         return answer.fields
 
     def close(self) -> None:
-        """Ends the process, with all that it has started. Idempotent."""
+        """Terminates the process and its children. Idempotent."""
         self.ended = True
         self._socket.close()
         self._process.kill()
@@ -180,8 +186,9 @@ class ScriptProcess:
 
     @contextlib.contextmanager
     def _within(self, seconds: float, complaint: str) -> Iterator[None]:
-        """Ends the process where the block fails, or is not through in *seconds*. Raises
-        ProgramError, then with this *complaint*."""
+        """Terminates the process if the block fails or exceeds *seconds*. Raises ProgramError, with
+        *complaint* on a timeout.
+        """
         self._due = time.monotonic() + seconds
         try:
             self._socket.settimeout(seconds)
@@ -228,17 +235,19 @@ class ScriptProcess:
         return data
 
     def _listen(self) -> None:
-        """Keeps the last of what the script prints, so that it never waits for a reader."""
+        """Drains the script's output, keeping its tail, so that the script never blocks
+        on a write.
+        """
         assert self._process.stdout is not None
         with self._process.stdout as out:
             while part := os.read(out.fileno(), _PIPE):
                 self._words = (self._words + part)[-_WORDS:]
-                time.sleep(_PAUSE_S)  # one that prints without end must not keep the node busy
+                time.sleep(_PAUSE_S)  # endless output must not keep the node busy
 
     def _last_words(self) -> str:
         """Returns the script's last line, which names the error, and the traceback before it."""
         self._listener.join(1.0)
-        # Lines only: what else a terminal understands is not for the node's log.
+        # Strip terminal control characters, which must not reach the node's log.
         text = re.sub(
             r"[^\n -~\xa0-\U0010ffff]", "?", self._words.decode("utf-8", "replace")
         ).strip()

@@ -212,7 +212,7 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         Args:
             line: Two points (x, y) in [0, 1] of the frame.
             margin: How far beyond the line a track must be, as a fraction of the frame height. A
-                twentieth of the box's height is added.
+                twentieth of the box's height is the minimum.
             anchor: The point of the box that must cross: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames in which the track must be beyond the line.
         """
