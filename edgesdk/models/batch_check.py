@@ -29,7 +29,7 @@ _TOLERANCE = 0.05  # of a score: a runtime may use other kernels for a batch
 
 @dataclass(frozen=True, eq=False)
 class _Probe:
-    """Holds an input of the codec and what the model gives for it alone."""
+    """Holds a codec input and the model's unbatched result for it."""
 
     image: Any
     outputs: Tensors
@@ -41,11 +41,11 @@ class _Probe:
 
 
 def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, bool]:
-    """Returns those of *sizes* that give each image the result that it gets alone, each with
-    whether the outputs are also bit-identical. Size 1 is always among them.
+    """Returns the *sizes* at which each image gets the same result as alone, each with whether the
+    outputs are also bit-identical. Size 1 is always included.
 
-    A model that gives no result for any test image is not batched. Raises what *run* raises for a
-    single image.
+    A model with no result for any test image is not batched. Errors of *run* on a single image are
+    propagated.
     """
     larger = [size for size in sizes if size > 1]
     is_raw_head = codec.features is not None and isinstance(codec.card.decode, Raw)

@@ -54,12 +54,14 @@ _TASK_OF = {Classify: "classify", Embed: "embed", Raw: "raw"}
 
 @dataclass(frozen=True, eq=False)
 class ModelCard:
-    """Describes a model: its document, where its files are, and the names of its classes.
+    """Describes a model: its document, the location of its files, and its class names.
 
-    labels: by id; empty where only the file has them, or where the classifier has several heads.
-    heads: of those, labels by id for each head. backbone: the model whose outputs it takes, where
-    its card names one; the registry finds it. labels_said: deprecated; False leaves the labels out
-    of the digest.
+    Attributes:
+        labels: Class names by id. Empty if only the model file has them, or if a classifier has
+            several heads.
+        heads: For such a classifier, each head's labels by id.
+        backbone: The model whose outputs it takes, resolved by the registry.
+        labels_said: Deprecated. False omits the labels from the digest.
     """
 
     document: CardDocument
@@ -134,7 +136,9 @@ class ModelCard:
 
     @cached_property
     def digest(self) -> str:
-        """Returns the SHA-256, hex, of what decides the model's results; may read its files."""
+        """Returns the hex SHA-256 of everything that determines the model's results; may read its
+        files.
+        """
         doc = self.document
         variants = [
             (self.sha256_of(v), v.precision, self.inputs_of(v), self.outputs_of(v))
@@ -158,8 +162,7 @@ class ModelCard:
     def check_file(self, variant: Variant) -> str:
         """Reads the variant's file and returns its fingerprint.
 
-        :raises ModelNotFound: the file is not there.
-        :raises DigestMismatch: it is not the one that the card means.
+        Raises ModelNotFound if the file is missing, and DigestMismatch if it differs from the card.
         """
         path = self.file_of(variant)
         way = f"; run: edgesdk models pull {self.name}" if variant.source else ""
@@ -174,7 +177,7 @@ class ModelCard:
         return found
 
     def model_file(self, variant: Variant) -> ModelFile:
-        """Returns the variant as a backend opens it, which checks its bytes then."""
+        """Returns the variant as a backend's ModelFile. The backend verifies its digest."""
         inputs = {
             spec.name: tuple(1 if d < 0 else d for d in spec.shape)
             for spec in self.inputs_of(variant)
@@ -192,11 +195,10 @@ class ModelCard:
 
 
 def load_card(path: Path | str, *, directory: Path | None = None) -> ModelCard:
-    """Reads a card and checks all of it but the models' own bytes.
+    """Reads and validates a card, without reading the model files.
 
-    directory: what the card's paths are relative to, where that is not the card's own directory.
-
-    :raises CardError: names the file, each key that is wrong, its value and what was expected.
+    *directory* is the base of the card's relative paths, by default its own directory. Raises
+    CardError with the file and each invalid key, its value and the expected value.
     """
     path = Path(path)
     root = path.resolve().parent if directory is None else directory
@@ -220,8 +222,9 @@ def load_card(path: Path | str, *, directory: Path | None = None) -> ModelCard:
 
 
 def at_size(card: ModelCard, width: int, height: int) -> ModelCard:
-    """Returns *card* with another size of its image input; whether its file takes that is seen when
-    it is loaded. Raises CardError where it has none."""
+    """Returns *card* with another image input size. Whether the model file supports it is checked
+    at load time. Raises CardError if it has no image input.
+    """
     if card.document.backbone is not None:
         raise CardError(f"{card.path}: it takes the outputs of another model, not images")
     sides = {"H": height, "W": width}
@@ -252,12 +255,12 @@ def at_size(card: ModelCard, width: int, height: int) -> ModelCard:
 
 
 def _add(mistakes: Mistakes, keys: KeyPath, text: str) -> None:
-    """Adds a mistake that names its key."""
+    """Adds an error that names its key."""
     mistakes.add(keys, f"{dotted(keys)}: {text}" if keys else text)
 
 
 def _check_document(doc: CardDocument, decode: Decode, mistakes: Mistakes) -> None:
-    """Adds what the types of the keys cannot tell."""
+    """Adds the errors that type checking cannot detect."""
     paths: list[tuple[KeyPath, str | None]] = []
     tables: list[tuple[KeyPath, Variant | CardDocument]] = [((), doc)]
     for i, variant in enumerate(doc.variants):
@@ -302,8 +305,9 @@ def _decode_of(doc: CardDocument, mistakes: Mistakes) -> Decode:
 
 
 def path_problem(text: str) -> str | None:
-    """Says what is wrong with *text* as a path on a card, which may only lead below the card's own
-    directory; None if nothing is."""
+    """Returns why *text* is invalid as a path in a card, or None. Paths must stay below the card's
+    directory.
+    """
     path = PurePosixPath(text)
     if text and "\0" not in text and not path.is_absolute() and ".." not in path.parts:
         return None
@@ -312,7 +316,7 @@ def path_problem(text: str) -> str | None:
 
 
 def layout_of(spec: InputTensor) -> str | None:
-    """Tells NHWC from NCHW: as the card says, else by where the channels are."""
+    """Returns NHWC or NCHW: from the card, or else from the position of the channels."""
     if spec.layout is not None:
         return spec.layout
     if spec.shape[-1] == spec.channels:
@@ -327,7 +331,7 @@ def size_of(spec: InputTensor) -> tuple[int, int]:
 
 
 def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, str]]:
-    """Returns keys and what is wrong with them. is_head: the inputs are no images."""
+    """Returns the invalid keys and their errors. *is_head*: the inputs are not images."""
     if spec.constant is not None:
         if not spec.name:
             yield "", "an input with a constant needs its name"
@@ -370,7 +374,7 @@ def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, 
 
 
 def roles_of(decode: Decode) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Returns the roles that *decode* needs, and those that it takes if they are there."""
+    """Returns the required and the optional roles of *decode*."""
     match decode:
         case SsdNms() | TflitePostprocess():
             return ("boxes", "scores", "classes"), ("count",)
@@ -443,6 +447,6 @@ def _read_labels(root: Path, name: str) -> dict[int, str]:
         raise CardError(wrong)
     if not path.exists():
         raise CardError(f"there is no such file in {root}")
-    if not path.is_file():  # a pipe would be waited for
+    if not path.is_file():  # reading a pipe would block
         raise CardError("not a regular file")
     return parse_labels(read_text(path, most_mib=8, expected="a label file"), str(path))

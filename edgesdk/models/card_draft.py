@@ -36,8 +36,9 @@ _PRECISIONS = {"fp32+int8": "int8"}
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """Holds a card's text. lacking: what a person still has to write into it, empty if nothing;
-    doubtful: what the file does not say, and works as it is written."""
+    """Holds a drafted card's text. *lacking* lists the keys that the user must still fill in, and
+    *doubtful* the assumed values that work as written.
+    """
 
     text: str
     lacking: tuple[str, ...]
@@ -47,9 +48,8 @@ class Draft:
 def write_draft(model: Path) -> tuple[Path, Draft]:
     """Writes the draft beside the model, as ``STEM.card.toml``.
 
-    A file for the Edge TPU and its twin for processors have one card.
-
-    :raises CardError: there is one already, or the directory cannot be written.
+    An Edge TPU file and its CPU counterpart share one card. Raises CardError if the card exists or
+    the directory is not writable.
     """
     twin = model.with_name(model.name.replace(_EDGE_TPU, ".tflite"))
     model = twin if twin.exists() else model
@@ -68,10 +68,10 @@ def write_draft(model: Path) -> tuple[Path, Draft]:
 
 
 def draft_card(path: Path) -> Draft:
-    """Loads the model at *path* and writes down what is known of it.
+    """Loads the model at *path* and drafts a card for it.
 
-    :raises ModelInvalid: the file is damaged, or of a kind that no backend here reads.
-    :raises BackendUnavailable: the backend that reads it does not work here.
+    Raises ModelInvalid if the file is damaged or no installed backend reads its format, and
+    BackendUnavailable if the backend that does is not working.
     """
     file = ModelFile.of(path)
     session, backends = open_model_file(file)
@@ -123,7 +123,7 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
             errors.append(error)
             continue
         names = [b.name for b in able[len(errors) :] if not b.caps.exclusive_device]
-        own = backend.caps.exclusive_device  # compiled for its chip
+        own = backend.caps.exclusive_device  # compiled for its accelerator
         if own or any(tensor.role for tensor in session.describe().outputs):
             names = [backend.name]  # an operator of TFLite's own, which others do not translate
         return session, names
@@ -137,7 +137,9 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
 
 
 class _Drafting:
-    """One draft: the model's own words, and a try with noise where they do not suffice."""
+    """Builds one draft from the model's metadata, and from a test run on noise where that is not
+    enough.
+    """
 
     def __init__(self, file: ModelFile, backends: list[str], session: Session) -> None:
         self._file = file
@@ -200,9 +202,9 @@ class _Drafting:
         return ["[[variants]]", f"file = {_toml(twin.name)}", 'backend = "coral"', ""]
 
     def _recognised(self, session: Session) -> OutputFormat:
-        """How to decode what the model gives for noise; or zeros, where it cannot be tried.
+        """Infers the decoder from the model's outputs for noise, or from zeros if it cannot run.
 
-        A file that leaves height and width open gets the exporter's size, or the usual one.
+        A file with dynamic height and width gets the exporter's size, or a common default.
         """
         roles = {t.role: t.name for t in self._spec.outputs if t.role}
         shape = [n or 0 for n in self._image.shape] if self._image else []
@@ -217,7 +219,7 @@ class _Drafting:
             arrays = outputs or {
                 t.name: np.zeros([n or 0 for n in t.shape], t.dtype) for t in self._spec.outputs
             }
-            if len(self._shape) == 4 and self._shape[0] > 1:  # one picture of a batch tells enough
+            if len(self._shape) == 4 and self._shape[0] > 1:  # one image of a batch is enough
                 arrays = {n: a[:1] for n, a in arrays.items()}
             batched = len(self._shape) != 3
             found = OutputFormatDetector(
@@ -245,7 +247,7 @@ class _Drafting:
         return (self._shape[at[0]], self._shape[at[1]]) if self._shape else (0, 0)
 
     def _tried(self, session: Session) -> Tensors:
-        """What the model gives for noise; nothing where it cannot be tried."""
+        """Returns the model's outputs for noise; empty if it cannot run."""
         if self._image is None:
             return {}
         noise = np.random.default_rng(5).random(self._shape, np.float32)
@@ -273,10 +275,10 @@ class _Drafting:
         return [n or side for n, side in zip(spec.shape, sides, strict=True)]
 
     def _constant(self, spec: TensorSpec) -> list[int] | None:
-        """The value of an input beside the image: the picture's size, or its scale."""
+        """Returns the value of an auxiliary input: the image's size or scale."""
         width, height = self._size()
         name, count = spec.name.lower(), math.prod(n or 1 for n in spec.shape)
-        if "mask" in name:  # of DETR: all of the picture counts
+        if "mask" in name:  # DETR's mask: the whole image is valid
             return [1]
         if count == 2 and "scale" in name:
             return [1, 1]
@@ -370,7 +372,9 @@ class _Drafting:
         return lines
 
     def _usual_scale(self, decoding: OutputFormat) -> list[str]:
-        """What is usual for such a model, as most files do not say how to normalise."""
+        """Returns the usual normalisation for this kind of model, since most files do not declare
+        one.
+        """
         if self._shape[self._layout.index("C") - 4] != 3:
             usual = ["scale = 255.0"]
         elif decoding.kind == "anchor-free" or (
@@ -395,11 +399,12 @@ _IMAGE_DTYPES = ("uint8", "int8", "float16", "float32")  # a model gets others a
 _KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
 
 
-_SMALLEST = 8  # pixels of a picture's side: other tensors have one of three or four numbers too
+# the minimum side of an image, since other tensors can also have a dimension of three or four
+_SMALLEST = 8
 
 
 def _image_of(tensors: tuple[TensorSpec, ...]) -> tuple[TensorSpec | None, str]:
-    """Returns the input that looks like a picture, and its layout; some have no batch axis."""
+    """Returns the image input and its layout. Some have no batch axis."""
     for axes in (4, 3):
         for tensor in tensors:
             if len(tensor.shape) == axes:

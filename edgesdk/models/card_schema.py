@@ -35,7 +35,7 @@ Positive = Annotated[float, Meta(gt=0.0)]
 Stride = Annotated[int, Meta(ge=1, le=4096)]
 Dimension = Annotated[int, Meta(ge=-1, le=MAX_SIDE)]
 Names = Annotated[tuple[str, ...], Meta(max_length=MAX_LABELS)]
-# names from id 0; names by id; or, of a classifier with several heads, a list of names a head
+# names from id 0; names by id; or, for a classifier with several heads, one list per head
 Labels = Names | Annotated[dict[str, str | Names], Meta(max_length=MAX_LABELS)]
 Columns = Literal[
     "x1 y1 x2 y2 score class",
@@ -49,15 +49,14 @@ Columns = Literal[
 
 
 class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A table of a card: a key that it does not have is a mistake."""
+    """Is a table of a card. Unknown keys are errors."""
 
 
 class PackageSource(_Table, frozen=True):
-    """Says where a file can be had: a member of a package, fetched by the user's own package
-    client.
+    """Locates a file inside a package, which is fetched with the user's package client.
 
-    size: bytes of the file, which begins *offset* bytes into the member; download: bytes of the
-    package, for the progress bar.
+    *size* is the file's size in bytes, starting *offset* bytes into the member. *download* is the
+    package's size, for the progress bar.
     """
 
     client: Literal["pip", "npm"]
@@ -70,8 +69,11 @@ class PackageSource(_Table, frozen=True):
 
 
 class InputTensor(_Table, frozen=True):
-    """Describes one input tensor. An image, unless *constant* gives its values, or the card names a
-    *backbone*: then it is that model's *output* of this name, or of its own if that is not said."""
+    """Describes one input tensor.
+
+    It is an image, unless *constant* sets its values or the card names a *backbone*. In that case
+    it is the backbone's output named by *output*, or by the input's own name.
+    """
 
     shape: Annotated[tuple[Dimension, ...], Meta(min_length=1, max_length=4)]
     name: Text = ""
@@ -95,7 +97,7 @@ class InputTensor(_Table, frozen=True):
 
 
 class OutputTensor(_Table, frozen=True):
-    """Describes an output of which the card says more than its name."""
+    """Describes an output with more detail than its name."""
 
     name: Text
     quantisation: Quantisation | None = None
@@ -137,10 +139,9 @@ class _DetectWithNms(_Detect, frozen=True):
 
 
 class SsdNms(_Detect, frozen=True, tag="ssd-nms"):
-    """Decodes boxes, scores and classes that the model itself has thinned (TensorFlow detection
-    API).
+    """Decodes boxes, scores and classes from a model with built-in NMS (TensorFlow detection API).
 
-    The scores may be a fifth number of each box, as OpenVINO's Training Extensions give them.
+    The score may be the fifth number of each box, as in OpenVINO's Training Extensions.
     """
 
     box_order: Literal["yxyx", "xyxy", "xywh"] = "yxyx"
@@ -148,9 +149,9 @@ class SsdNms(_Detect, frozen=True, tag="ssd-nms"):
 
 
 class BoxesAndScores(_DetectWithNms, frozen=True, tag="boxes-scores"):
-    """Decodes boxes ``[n, boxes, 4]`` and one score a class ``[n, boxes, classes]``; thinned here.
+    """Decodes boxes ``[n, boxes, 4]`` and class scores ``[n, boxes, classes]``, and applies NMS.
 
-    What DETR, YOLO-NAS, PP-YOLOE and YOLOv4 give where nothing is thinned in the file.
+    This is the output of DETR, YOLO-NAS, PP-YOLOE and YOLOv4 without built-in NMS.
     """
 
     box_order: Literal["xyxy", "yxyx", "xywh", "centre"] = "xyxy"
@@ -170,8 +171,9 @@ class DetectionOutput(_Detect, frozen=True, tag="openvino-detection-output"):
 class Anchors(_Table, frozen=True):
     """Describes the default boxes of an SSD, in the order layer, row, column, box.
 
-    Either one scale a layer with *aspects* (the grid of the TensorFlow detection API, of MediaPipe
-    and of the SSD paper, Liu et al. 2016), or *fixed*: boxes a cell of *width* and *height* 1.
+    Either one scale per layer with *aspects* (the grid of the TensorFlow detection API, of
+    MediaPipe and of the SSD paper, Liu et al. 2016), or *fixed*: boxes per cell with *width* and
+    *height* 1.
     """
 
     strides: Annotated[tuple[Stride, ...], Meta(max_length=16)] = ()
@@ -187,11 +189,11 @@ class Anchors(_Table, frozen=True):
 
 
 class SsdAnchors(_DetectWithNms, frozen=True, tag="ssd-anchors"):
-    """Decodes raw box encodings and class scores against anchors; thinned here.
+    """Decodes raw box encodings and class scores against anchors, and applies NMS.
 
     *variances* divide the encodings of centre and size (10, 10, 5, 5, or as Caffe writes it 0.1,
     0.1, 0.2, 0.2: numbers below 1 multiply), in the order x, y, w, h. The anchors come from
-    *anchors*, or from *anchors_file* (text, one ``cy cx h w`` in [0, 1] a line).
+    *anchors*, or from *anchors_file* (text, one ``cy cx h w`` in [0, 1] per line).
     """
 
     anchors: Anchors | None = None
@@ -212,7 +214,8 @@ class SsdAnchors(_DetectWithNms, frozen=True, tag="ssd-anchors"):
 class YoloV5(_DetectWithNms, frozen=True, tag="yolo-v5"):
     """Decodes ``[n, boxes, 5 + classes]``: cx, cy, w, h, objectness, class scores.
 
-    extra: numbers after the scores, such as 32 for masks; 1 is the angle of a turned box.
+    *extra* counts the numbers after the scores: 32 for masks, or 1 for the angle of an oriented
+    box.
     """
 
     iou: Unit = 0.45
@@ -223,7 +226,8 @@ class YoloV5(_DetectWithNms, frozen=True, tag="yolo-v5"):
 class YoloV8(_DetectWithNms, frozen=True, tag="yolo-v8"):
     """Decodes ``[n, 4 + classes, boxes]`` (v8, v9, v11), or transposed: cx, cy, w, h, class scores.
 
-    extra: numbers after the scores, such as 32 for masks; 1 is the angle of a turned box.
+    *extra* counts the numbers after the scores: 32 for masks, or 1 for the angle of an oriented
+    box.
     """
 
     iou: Unit = 0.45
@@ -232,10 +236,10 @@ class YoloV8(_DetectWithNms, frozen=True, tag="yolo-v8"):
 
 
 class YoloNmsFree(_Detect, frozen=True, tag="yolo-nmsfree"):
-    """Decodes boxes that the model has thinned, each in a row with its score and class.
+    """Decodes a model that needs no NMS: one row per box, with its score and class.
 
-    *columns* says what a row has; what follows is left out. Unsaid it is the first of them (YOLO
-    v10, 26, or exported with NMS), and of ``[boxes, 7]`` the third (v7, with ``--end2end``).
+    *columns* names a row's columns; further ones are ignored. The default is the first layout (YOLO
+    v10, 26, or exported with NMS), or the third for ``[boxes, 7]`` (v7 with ``--end2end``).
     """
 
     normalised: bool | None = None
@@ -255,11 +259,11 @@ class YoloX(_DetectWithNms, frozen=True, tag="yolox"):
 
 
 class AnchorFree(_DetectWithNms, frozen=True, tag="anchor-free"):
-    """Decodes outputs ``[n, cells, 4]`` and ``[n, cells, classes]`` of each of *strides*, all that
-    the model has, or maps ``[n, 4, rows, columns]`` (YuNet, SCRFD, NanoDet, YOLOv8 for NPUs).
+    """Decodes per-stride outputs ``[n, cells, 4]`` and ``[n, cells, classes]``, or maps ``[n, 4,
+    rows, columns]`` (YuNet, SCRFD, NanoDet, YOLOv8 for NPUs). It uses all of the model's outputs.
 
-    *box_coding*: offset and exponential size as YOLOX has them, or distances to the four sides,
-    from *offset* in the cell; of several *bins* a distance is their mean, weighted by softmax.
+    *box_coding* is either offset and exponential size as in YOLOX, or distances to the four sides
+    from *offset* in the cell. With several *bins*, a distance is their softmax-weighted mean.
     """
 
     iou: Unit = 0.45
@@ -272,11 +276,11 @@ class AnchorFree(_DetectWithNms, frozen=True, tag="anchor-free"):
 
 
 class YoloAnchors(_DetectWithNms, frozen=True, tag="yolo-anchors"):
-    """Decodes maps ``[n, boxes * (5 + classes), rows, columns]``, one a stride, in any order of
-    axes: what a YOLO with anchors gives without its last layer.
+    """Decodes the maps ``[n, boxes * (5 + classes), rows, columns]`` of an anchor-based YOLO
+    without its last layer, one per stride and in any axis order.
 
-    *version* has formulas and anchors; *anchors*, if they are others, are widths and heights in
-    pixels, those of the finest stride first. *activation*: none where the file has a sigmoid.
+    *version* selects the formulas and default anchors. *anchors* overrides these with widths and
+    heights in pixels, finest stride first. Set *activation* to none if the model has a sigmoid.
     """
 
     iou: Unit = 0.45
@@ -286,7 +290,9 @@ class YoloAnchors(_DetectWithNms, frozen=True, tag="yolo-anchors"):
 
 
 class Classify(_Table, frozen=True, tag_field="kind", tag="classify"):
-    """Decodes one score a class, of one or more heads. ``auto``: softmax if any is beyond 1."""
+    """Decodes one score per class, for one or more heads. ``auto`` applies softmax if a score
+    exceeds 1.
+    """
 
     activation: Literal["auto", "softmax", "sigmoid", "none"] = "auto"
     class_offset: int = 0
@@ -294,13 +300,13 @@ class Classify(_Table, frozen=True, tag_field="kind", tag="classify"):
 
 
 class Embed(_Table, frozen=True, tag_field="kind", tag="embed"):
-    """Decodes one vector, brought to length 1 unless *normalise* says no."""
+    """Decodes one vector, normalised to unit length unless *normalise* is false."""
 
     normalise: bool = True
 
 
 class Raw(_Table, frozen=True, tag_field="kind", tag="raw"):
-    """Leaves the outputs as they are."""
+    """Leaves the outputs undecoded."""
 
 
 Decode = (
@@ -322,7 +328,9 @@ Decode = (
 
 
 class Golden(_Table, frozen=True):
-    """Says what ``models verify`` compares: this input (.npy or an image) gives these outputs."""
+    """Names the input (.npy or an image) and the expected outputs that ``models
+    verify`` compares.
+    """
 
     outputs: Text
     input: Text | None = None
@@ -332,11 +340,13 @@ class Golden(_Table, frozen=True):
 class CardDocument(_Table, frozen=True):
     """Describes a model card as it is written.
 
-    quality: in [0, 1], of detectors the mAP 50-95 on COCO or on data of one's own, of classifiers
-    the accuracy; requirements choose by it. backbone: the model whose outputs this one takes
-    instead of pictures, of the task ``raw``: a name, or a card's path from this one. All heads on
-    one backbone share its work. class_quality: AP 50-95 by class name, which requirements for these
-    classes use instead of *quality*. quality_source: who measured the figures, and on which data.
+    *quality* is in [0, 1]: a detector's mAP 50-95 on COCO or on custom data, or a classifier's
+    accuracy. Requirements rank models by it. *class_quality* is the AP 50-95 by class name, which
+    requirements for those classes use instead. *quality_source* states who measured the figures and
+    on which data.
+
+    *backbone* is the model, with the task ``raw``, whose outputs this one takes instead of images:
+    a name, or a card's path relative to this one. All heads on one backbone share its inference.
     """
 
     schema: Literal[1]

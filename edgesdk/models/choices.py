@@ -83,7 +83,7 @@ class ChoiceStore:
     def create(self) -> None:
         """Writes the store if there is none; call it before installing a model."""
         if not self.exists():
-            # A cache that cannot be written fails at the installation, which has more to say.
+            # An unwritable cache fails at installation, with a more useful message.
             with suppress(ModelError), self.editing():
                 pass
 

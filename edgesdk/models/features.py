@@ -19,8 +19,8 @@ from edgesdk.values import RawOutputs
 class FeatureEncoder:
     """Fills the inputs of a head with its backbone's outputs. Thread-safe.
 
-    It stands where an :class:`~edgesdk.models.preprocess.ImageEncoder` does for other models; width
-    and height are those of the picture that the backbone looks at.
+    It replaces the :class:`~edgesdk.models.preprocess.ImageEncoder` of other models. Its width and
+    height are those of the backbone's image input.
     """
 
     form = 0
@@ -36,9 +36,10 @@ class FeatureEncoder:
     def encode(
         self, values: Sequence[RawOutputs], batch: int
     ) -> tuple[dict[str, NDArray[Any]], list[Geometry]]:
-        """Returns the tensors by name, zero after the last value, and where each picture lies.
+        """Returns the tensors by name, zero-padded, and each image's geometry.
 
-        Raises ModelInvalid where the backbone gave something else than the head takes."""
+        Raises ModelInvalid if the backbone's outputs do not match the head's inputs.
+        """
         feeds = {}
         for spec in self._inputs:
             name = spec.output or spec.name
@@ -49,11 +50,11 @@ class FeatureEncoder:
         return feeds, [Geometry(*value.geometry) for value in values]
 
     def shrink(self, values: Sequence[RawOutputs]) -> list[RawOutputs]:
-        """Returns *values* as they are: nothing of them lies in a camera's ring."""
+        """Returns *values* unchanged, since they hold no ring slot."""
         return list(values)
 
     def check(self, image: NDArray[Any]) -> None:
-        """Raises ModelInvalid: heads run where their backbone ran, and take no pictures."""
+        """Raises ModelInvalid: heads run where their backbone ran, and take no images."""
         raise ModelInvalid(f"{self._card.name} takes the outputs of another model, not images")
 
     def example(self) -> RawOutputs:
@@ -83,7 +84,7 @@ class FeatureEncoder:
 
 
 def _picture_size(card: ModelCard) -> tuple[int, int]:
-    """Returns width and height of what the first model in the line looks at; 1, 1 if unknown."""
+    """Returns the width and height of the first backbone's image input; 1, 1 if unknown."""
     while card.backbone is not None:
         card = card.backbone
     spec = next((s for s in card.inputs_of(card.variants[0]) if s.constant is None), None)

@@ -165,7 +165,7 @@ def _numbered(rows: list[str]) -> _Pairs:
 
 
 def _is_numbering(pairs: _Pairs) -> bool:
-    """Tells ids from numbers that are part of a name, as in ``Class 1`` or ``5 mph``."""
+    """Distinguishes ids from numbers that are part of a name, as in ``Class 1`` or ``5 mph``."""
     ids = sorted(number for number, _ in pairs)
     distinct = len({name.removesuffix("s") for _, name in pairs}) == len(pairs)
     consecutive = all(b == a + 1 for a, b in pairwise(ids))
@@ -228,7 +228,7 @@ def _under_heading(table: list[list[str]]) -> _Pairs:
 
 
 def _counts(table: list[list[str]], column: int) -> bool:
-    """Tells a column of ids from one of other integers, such as instances per class."""
+    """Distinguishes a column of ids from one of other integers, such as instances per class."""
     return _is_id_column(table, column) and min(int(row[column]) for row in table) in (0, 1)
 
 

@@ -37,10 +37,10 @@ _QUALITY = {"n": 0.39, "t": 0.38, "s": 0.46, "m": 0.51, "l": 0.53, "x": 0.54}
 
 @dataclass(frozen=True, slots=True)
 class ExportedFacts:
-    """Holds everything that a card could take from *metadata*; None or empty where it does not say.
+    """Holds the card values found in *metadata*; None or empty where it has none.
 
-    yolo: the exporter is Ultralytics'. size: height and width. extra: numbers a box after its class
-    scores. crop_fraction, quality: see the card's.
+    *yolo* is set for Ultralytics' exporter. *size* is height and width. *extra* counts the numbers
+    after each box's class scores. *crop_fraction* and *quality* are as in the card.
     """
 
     labels: Mapping[int, str]
@@ -63,7 +63,7 @@ def facts_of(metadata: Mapping[str, str]) -> ExportedFacts:
     kind = metadata.get("model_type", "").lower()
     task = metadata.get("task", "").lower()
     extra = 0
-    if task == "obb":  # the angle by which a box is turned
+    if task == "obb":  # the angle of an oriented box
         extra = 1
     elif task == "segment":
         extra = 32
@@ -94,8 +94,9 @@ _YES = ("yes", "true", "1")
 
 
 def labels_of(metadata: Mapping[str, str]) -> dict[int, str]:
-    """Names of classes by number: of a dict or list in ``names``, or of ``labels``, which ModelAPI
-    parts by blanks and label files by lines."""
+    """Returns class names by id, from a dict or list in ``names``, or from ``labels``, which
+    ModelAPI separates by spaces and label files by lines.
+    """
     with suppress(ValueError, SyntaxError, MemoryError, RecursionError):
         names = ast.literal_eval(metadata.get("names", "")[:_MAX_TEXT])
         if isinstance(names, list | tuple):
@@ -106,13 +107,14 @@ def labels_of(metadata: Mapping[str, str]) -> dict[int, str]:
     if "\n" in text.strip():
         with suppress(CardError):
             return parse_labels(text)
-    # blanks part labels, so ModelAPI writes those within a label as underscores
+    # spaces separate labels, so ModelAPI writes those within a label as underscores
     return {i: name.replace("_", " ") for i, name in enumerate(text.split())}
 
 
 def metadata_beside(model: Path) -> dict[str, str]:
-    """Returns what Hugging Face's ``config.json`` and ``preprocessor_config.json`` say of the model
-    that lies beside them, or in a folder ``onnx`` below; under the keys that `facts_of` reads."""
+    """Returns the metadata in Hugging Face's ``config.json`` and ``preprocessor_config.json`` for a
+    model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads.
+    """
     above = model.parent.parent if model.parent.name == "onnx" else model.parent
     config, images = (_json(above / f"{name}config.json") for name in ("", "preprocessor_"))
     found = {}
@@ -131,7 +133,7 @@ def metadata_beside(model: Path) -> dict[str, str]:
         found["scale_values"] = "255"
     size = images.get("crop_size") or images.get("size")
     size = {"shortest_edge": size} if isinstance(size, int) else size
-    if isinstance(size, dict):  # a detector's pictures are as wide as its longest edge may be
+    if isinstance(size, dict):  # a detector's input is as wide as its longest allowed edge
         shortest = size.get("shortest_edge")
         width = size.get("width", size.get("longest_edge", shortest))
         found["imgsz"] = f"{size.get('height', shortest)} {width}"
@@ -141,14 +143,16 @@ def metadata_beside(model: Path) -> dict[str, str]:
 
 
 def _crop_of(images: Mapping[str, Any]) -> float | None:
-    """How much of the picture's middle a classifier looks at; None where it sees all of it."""
+    """Returns the fraction of the image that a classifier's centre crop keeps; None
+    without a crop.
+    """
     whole, part = (images.get(key) for key in ("size", "crop_size"))
     shortest = whole.get("shortest_edge") if isinstance(whole, dict) else whole
     side = part.get("height") if isinstance(part, dict) else part
     if images.get("do_center_crop") and isinstance(shortest, int) and isinstance(side, int):
         return side / max(shortest, side, 1)
     fraction = images.get("crop_pct")
-    # ConvNeXt's processor, which ResNet uses too, crops smaller pictures only
+    # ConvNeXt's processor, which ResNet uses too, crops smaller images only
     small = not isinstance(shortest, int) or shortest < 384
     return float(fraction) if isinstance(fraction, int | float) and small else None
 
@@ -168,7 +172,9 @@ def _published_quality(description: str) -> float | None:
 
 
 def _numbers(text: str) -> tuple[float, ...]:
-    """Numbers apart by blanks or commas, in brackets or not; none if there are other words."""
+    """Parses numbers separated by spaces or commas, optionally in brackets. Empty if there is other
+    text.
+    """
     words = text[:1024].strip("[]() ").replace(",", " ").split()
     try:
         return tuple(float(w) for w in words)

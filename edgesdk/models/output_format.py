@@ -23,11 +23,11 @@ from edgesdk.models.postprocess.strides import grid_of, maps_of
 
 @dataclass(frozen=True, slots=True)
 class OutputFormat:
-    """Holds a card's task, its ``[outputs]`` by role, and kind and options of its ``[decode]``.
+    """Holds a card's task, its ``[outputs]`` by role, and the kind and options of its ``[decode]``.
 
-    doubt: what of it is only likely, for a person to check. classes: how many a detector tells
-    apart, 0 where its outputs do not say. pixels: what such models take, by the key of the card's
-    ``[[inputs]]``, where there is one usual way.
+    *doubt* lists the guesses that the user should check. *classes* is a detector's class count, or
+    0 if the outputs do not show it. *pixels* holds the usual ``[[inputs]]`` keys for such models,
+    if any.
     """
 
     task: str
@@ -44,12 +44,12 @@ _YOLOX = {"colour": "BGR", "resize": "letterbox", "align": "top-left"}
 _NANODET = {"colour": "BGR", "mean": (103.53, 116.28, 123.675), "scale": (57.375, 57.12, 58.395)}
 _RETINAFACE = {"colour": "BGR", "mean": (104.0, 117.0, 123.0)}
 
-# what exporters write a row for each box that the model has thinned, by axes and columns
+# the row layouts that exporters use after built-in NMS, by axes and columns
 _ROWS = (
     (4, 7, "image class score x1 y1 x2 y2"),  # OpenVINO's DetectionOutput
     (3, 7, "image class score x1 y1 x2 y2"),
     (3, 7, "image y1 x1 y2 x2 score class"),  # EfficientDet
-    (3, 7, "cx cy w h score class angle"),  # Ultralytics' turned boxes
+    (3, 7, "cx cy w h score class angle"),  # Ultralytics' oriented boxes
     (3, 6, "x1 y1 x2 y2 score class"),
     (2, 7, "image x1 y1 x2 y2 class score"),  # YOLOv7
     (2, 7, "image x1 y1 x2 y2 score class"),  # YOLO-NAS
@@ -58,7 +58,7 @@ _ROWS = (
 )
 
 
-# anchors of RetinaFace, and of the SSDs of TensorFlow's detection API; what else a card then says
+# anchors of RetinaFace and of TensorFlow's detection API SSDs, with the card's other decode keys
 _ANCHORS: tuple[tuple[dict[str, object], dict[str, object], Mapping[str, object]], ...] = (
     (
         {
@@ -81,9 +81,11 @@ _MAX_LOGIT = 60  # of classes; points of a face or a hand are pixels
 
 
 class OutputFormatDetector:
-    """Tells how to decode *arrays*, which a model gave for noise; zeros of their shapes where it
-    could not be *tried*. size: width and height of its image input; batched: it has a batch axis;
-    name: the file's.
+    """Infers the decoder for *arrays*, a model's outputs for noise, or zeros of their shapes if it
+    could not be *tried*.
+
+    *size* is the width and height of its image input, *batched* whether that has a batch axis, and
+    *name* the file's name.
     """
 
     def __init__(
@@ -119,7 +121,7 @@ class OutputFormatDetector:
         facts = self._facts
         if facts.task not in ("", "classify"):
             return None
-        # a single number beside them is an age, or the best class, which the scores tell too
+        # a single number beside them is an age, or the best class, which the scores also give
         arrays = {n: a for n, a in self._arrays.items() if a.size > 1}
         named = [n for n, a in arrays.items() if a.size == len(facts.labels)]
         if len(named) == 1:  # features, or another head's scores, have no names
@@ -153,7 +155,7 @@ class OutputFormatDetector:
         return OutputFormat("classify", "classify", {"scores": name}, doubt=doubt)
 
     def _rows(self) -> OutputFormat | None:
-        """Boxes that the model has thinned, each with its score and class in one row."""
+        """Recognises boxes after built-in NMS, one row per box with its score and class."""
         tables = {n: a for n, a in self._arrays.items() if a.ndim in (2, 3) or _is_table(a)}
         if len(tables) != 1 or self._facts.task == "classify":  # masks and counts may be beside it
             return None
@@ -317,7 +319,9 @@ class OutputFormatDetector:
         return None
 
     def _apart(self) -> OutputFormat | None:
-        """Boxes in one tensor, scores in another; classes in a third where they are thinned."""
+        """Recognises boxes and scores in separate tensors, and classes in a third after built-in
+        NMS.
+        """
         arrays = {
             n: a.astype(np.int64) if a.ndim < 3 and a.any() and not (a % 1).any() else a
             for n, a in self._arrays.items()
@@ -341,7 +345,9 @@ class OutputFormatDetector:
     def _unthinned(
         self, roles: Mapping[str, str], arrays: Mapping[str, NDArray[Any]]
     ) -> OutputFormat | None:
-        """Boxes with a score a class. Encodings against anchors differ: many are negative."""
+        """Recognises boxes with one score per class. Anchor encodings differ in having many
+        negative values.
+        """
         if len(arrays) != 2 or not self._tried:
             return None
         name = roles["boxes"]
@@ -356,7 +362,7 @@ class OutputFormatDetector:
         order = "centre" if detr else "yxyx" if "yolonms" in name else _order_of(boxes, self._size)
         options: dict[str, object] = {"box_order": order}
         raw, last = bool(scores.min() < 0 or scores.max() > 1), scores.shape[-1] - 1
-        # No real class is in most boxes of a noisy picture. Of DETR "nothing" is the last one.
+        # Most boxes in a noise image have no real class. In DETR, "nothing" is the last class.
         everywhere = np.median(scores.reshape(-1, last + 1), axis=0) > (0 if raw else 0.5)
         nothing = [c for c in (0, last) if everywhere[c]]
         if raw and last + 1 in (92, len(self._facts.labels) + 1):
@@ -365,7 +371,7 @@ class OutputFormatDetector:
             options |= {"activation": "softmax" if raw else "none", "background": nothing[0]}
         elif raw:
             options["activation"] = "sigmoid"
-        if detr:  # it gives each thing one box
+        if detr:  # it predicts one box per object
             options["iou"] = 1.0
         classes = last + (options.get("background") != last)
         outputs = {"boxes": name, "scores": other}
@@ -373,8 +379,9 @@ class OutputFormatDetector:
 
 
 def _activation_of(scores: NDArray[Any], usual: str) -> dict[str, object] | None:
-    """Returns the option that *scores* need, if not the *usual*; None where they can be no scores,
-    as most of them are high though a noisy picture shows nothing."""
+    """Returns the activation that *scores* need, if not the *usual* one. Returns None if they
+    cannot be scores, because most are high although the noise image shows nothing.
+    """
     done = bool(scores.min() >= 0 and scores.max() <= 1)
     if np.median(scores) > (0.2 if done else -1):
         return None
@@ -388,11 +395,12 @@ def _is_table(array: NDArray[Any]) -> bool:
 
 
 def _fits(columns: str, rows: NDArray[Any]) -> bool:
-    """Returns whether *rows* can be what *columns* says: numbers of images and classes are whole,
-    scores lie in [0, 1], corners in their order."""
+    """Returns whether *rows* fit *columns*: image and class numbers are integers, scores are in [0,
+    1], and corners are ordered.
+    """
     at = dict(zip(columns.split(), rows.T, strict=False))
     whole = not (at["class"] % 1).any()
-    if "image" in at:  # of one picture; -1 ends the list
+    if "image" in at:  # of one image; -1 ends the list
         whole &= bool((at["image"] <= 0).all() and not (at["image"] % 1).any())
     scores = at["score"].min() >= -0.001 and at["score"].max() <= 1.001
     if "x1" not in at or (columns.startswith("x1") and len(rows) > 1):
@@ -404,7 +412,7 @@ def _fits(columns: str, rows: NDArray[Any]) -> bool:
 
 
 def _order_of(boxes: NDArray[Any], size: tuple[int, int]) -> str:
-    """In which order most of *boxes* are boxes that lie within a picture of *size*."""
+    """Returns the coordinate order in which most *boxes* are valid within an image of *size*."""
     if (boxes[:, 2:] >= boxes[:, :2]).mean() > 0.99:
         return "xyxy"
     extent = np.array(size if boxes.max() > 2 else (1, 1)) * 1.01

@@ -43,7 +43,7 @@ _CONVERT = {
     ("GRAY", "BGR"): cv2.COLOR_GRAY2BGR,
     ("GRAY", "RGB"): cv2.COLOR_GRAY2RGB,
 }
-_POOL_LIMIT = 40  # a full batch of single pictures for each lane
+_POOL_LIMIT = 40  # a full batch of single images for each lane
 
 
 Region = tuple[int, int, int, int]
@@ -113,8 +113,8 @@ def place(
 ) -> ResizedRegion:
     """Fits *region* to an input of *width* x *height* by the policy *resize*.
 
-    ``stretch`` fills the input and lets the aspect go; ``letterbox`` keeps it and pads; ``crop``
-    keeps it and cuts the sides away, after which *crop_fraction* of the rest is looked at.
+    ``stretch`` fills the input and ignores the aspect ratio. ``letterbox`` keeps the ratio and
+    pads. ``crop`` keeps the ratio and cuts off the sides, then keeps *crop_fraction* of the rest.
     """
     x1, y1, x2, y2 = region
     w, h = x2 - x1, y2 - y1
@@ -134,10 +134,10 @@ def place(
 
 
 class ResizedImage(NamedTuple):
-    """Holds a picture as a model sees it before its values are scaled: all that another node needs.
+    """Holds an image at a model's input size, before normalisation. This is what is sent to a peer.
 
-    image: uint8 ``[height, width, channels]`` of the model's input, C-contiguous, in the colour of
-    its card. geometry: where that lies in the frame.
+    *image* is uint8 ``[height, width, channels]``, C-contiguous, in the card's colour. *geometry*
+    is its position in the frame.
     """
 
     image: NDArray[np.uint8]
@@ -150,15 +150,15 @@ Image = tuple[NDArray[np.uint8], Any, Any] | ResizedImage
 class ImageEncoder:
     """Fills one image input. Thread-safe: scratch memory is per thread.
 
-    The arrays it returns are the caller's until the last reference to them is gone; then their
-    memory is used again (first touch of a fresh megabyte costs as much as resizing into it).
+    The caller owns a returned array until its last reference is gone. The memory is then reused,
+    because first touching a fresh megabyte costs as much as resizing into it.
     """
 
     def __init__(self, spec: InputTensor, *, align: str) -> None:
         self.name = spec.name
         self.layout = layout_of(spec) or "NHWC"
         self.width, self.height = size_of(spec)
-        # Pictures have no alpha: it is added last, as all that is opaque.
+        # Frames have no alpha channel, so an opaque one is added last.
         self._colour = spec.colour.removesuffix("A")
         self.channels = min(spec.channels, 3)
         self.dtype = np.dtype(spec.dtype)
@@ -208,8 +208,9 @@ class ImageEncoder:
         return out if len(self._spec.shape) == 4 else out.reshape(-1, *out.shape[2:]), geometries
 
     def shrink(self, images: Sequence[Image]) -> list[ResizedImage]:
-        """Does the first half of encode(): crop, resize and colour; its values come to the same
-        bytes. The arrays are the caller's own."""
+        """Does the first half of encode(): crop, resize and colour conversion. Encoding the results
+        produces the same bytes. The caller owns the arrays.
+        """
         small = []
         for image in images:
             if not isinstance(image, ResizedImage):
@@ -225,7 +226,7 @@ class ImageEncoder:
 
     @cached_property
     def form(self) -> int:
-        """Returns a u32 of all that shrink() goes by."""
+        """Returns a u32 hash of the settings of shrink()."""
         spec = self._spec
         said = (
             *(self.width, self.height, self._colour, spec.resize, spec.interpolation),
@@ -234,10 +235,7 @@ class ImageEncoder:
         return zlib.crc32(repr(said).encode())
 
     def check(self, image: NDArray[Any]) -> None:
-        """Returns whether *image* is of the form that shrink() gives.
-
-        :raises InputMismatch: it is not.
-        """
+        """Raises InputMismatch unless *image* has the form that shrink() produces."""
         expected = (self.height, self.width, self.channels)
         if image.shape != expected or image.dtype != np.uint8:
             raise InputMismatch(
@@ -278,7 +276,7 @@ class ImageEncoder:
             source = _u8(cv2.resize(source, size, dst=_for_cv2(between), interpolation=how))
         if convert is not None:
             source = _u8(cv2.cvtColor(source, convert, dst=_for_cv2(target)))
-        # cv2 writes into dst if it likes its layout, else returns an array of its own.
+        # cv2 writes into dst if its layout is suitable, and otherwise returns a new array.
         if not np.shares_memory(source, target):
             np.copyto(target, source.reshape(target.shape))
         return at.geometry(width, height)
@@ -325,10 +323,11 @@ class ImageEncoder:
     def _make_table(
         self, mean: NDArray[Any], scale: NDArray[Any], quantisation: Quantisation | None
     ) -> NDArray[Any] | None:
-        """``[channels, 256]``: each pixel value's image; None where pixels go in as they are.
+        """Returns the lookup table ``[channels, 256]`` of pixel values; None if pixels are used
+        unchanged.
 
-        8-bit inputs without mean and scale take pixels as they are (int8: less 128), whatever
-        quantisation the file has: so are image models quantised.
+        8-bit inputs without mean and scale take pixels unchanged (int8: minus 128), regardless of
+        the file's quantisation, as is conventional for image models.
         """
         normalised = self._spec.mean is not None or self._spec.scale is not None
         real = (np.arange(256.0)[None, :] - mean[:, None]) / scale[:, None]
@@ -353,7 +352,7 @@ class ImageEncoder:
         return held
 
     def _take(self, batch: int) -> NDArray[Any]:
-        """An array for the caller; one that was handed out is taken again once nobody holds it."""
+        """Returns an array for the caller, reusing one that is no longer referenced."""
         size, channels = (self.height, self.width), self._spec.channels
         shape = (batch, *size, channels) if self.layout == "NHWC" else (batch, channels, *size)
         with self._pool_lock:

@@ -78,9 +78,10 @@ def _same_object(a: Sequence[float], b: Sequence[float]) -> bool:
 
 
 def golden_image(width: int, height: int) -> NDArray[np.uint8]:
-    """Draws a picture ``[height, width, 3]`` of integer arithmetic only: equal on every machine.
+    """Draws an image ``[height, width, 3]`` with integer arithmetic, so that it is equal on every
+    machine.
 
-    Two figures, in which person detectors see persons, before a wall.
+    It shows two figures in front of a wall, which person detectors detect.
     """
     y, x = np.mgrid[0:height, 0:width].astype(np.int64)
     v, u = y * 1000 // max(1, height), x * 1000 // max(1, width)
@@ -96,7 +97,7 @@ def golden_image(width: int, height: int) -> NDArray[np.uint8]:
 def _figure(
     u: NDArray[np.int64], v: NDArray[np.int64]
 ) -> list[tuple[NDArray[np.bool_], tuple[int, int, int]]]:
-    """Masks and colours of a standing figure around u = 0, in thousandths of the picture."""
+    """Masks and colours of a standing figure around u = 0, in thousandths of the image."""
     away = abs(u)
     return [
         (u**2 * 3600 + (v - 120) ** 2 * 1296 < 4665600, (190, 150, 125)),
@@ -119,7 +120,7 @@ def _blurred(picture: NDArray[np.int64], size: int) -> NDArray[np.int64]:
 
 
 def input_image(card: ModelCard, width: int, height: int) -> NDArray[np.uint8]:
-    """Returns the golden input of *card* in RGB: its .npy file, or the generated picture.
+    """Returns the golden input of *card* in RGB: its .npy file, or the generated image.
 
     :raises CardError: the file is not an array ``[h, w, 3]`` of uint8, or too large.
     """

@@ -41,7 +41,7 @@ FALLBACK_TIMEOUT_S = 5.0
 """How long a publisher may be silent before a requirement falls back to another model."""
 _CLASSES_SHOWN = 16  # of COCO: the vehicles, and up to cat and dog
 _BACKBONES = 4
-"""Models in a line, each on the outputs of the next, at most."""
+"""The maximum length of a chain of backbones and heads."""
 _SIZED = re.compile(r"(.+)@([1-9][0-9]{0,4})x([1-9][0-9]{0,4})")
 
 log = logging.getLogger(__name__)
@@ -86,10 +86,9 @@ class _Index(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ModelRegistry:
-    """Keeps cards by name, and files below ``<cache>/models``. Safe to use from threads and
-    processes.
+    """Holds cards by name, and files below ``<cache>/models``. Safe for threads and processes.
 
-    An added card hides one of the catalogue that has its name.
+    An added card overrides a catalogue card of the same name.
     """
 
     def __init__(self, cache_dir: Path | str | None = None) -> None:
@@ -111,15 +110,15 @@ class ModelRegistry:
         return [*added, *built_in]
 
     def resolve(self, reference: str) -> ModelCard:
-        """Returns the card that a name, ``sha256:`` prefix, requirements, or a card's path means.
+        """Returns the card for a name, a ``sha256:`` prefix, requirements or a card's path.
 
-        ``NAME@320x320`` is the model with an input of that width and height, where its file allows
-        it. A model that takes another one's outputs comes with that one, as its ``backbone``.
-        Requirements mean their recorded choice (see :meth:`choosing`), else the best model. Nothing
-        is downloaded.
+        ``NAME@320x320`` selects that input width and height, if the model file allows it. A head is
+        returned with its ``backbone``. Requirements resolve to their recorded choice (see
+        :meth:`choosing`), or else to the best model. Nothing is downloaded.
 
-        :raises ModelNotFound: there is none; says what there is.
-        :raises CardError: there is, and its card is wrong.
+        Raises:
+            ModelNotFound: No model matches. The message lists the available ones.
+            CardError: The model's card is invalid.
         """
         return self._with_backbone(self._find(reference), 0)
 
@@ -345,13 +344,11 @@ class ModelRegistry:
         return self._choices.read().chosen
 
     def add(self, path: Path | str) -> ModelCard:
-        """Registers a card by its path, after checking it and the digests of the files it has.
+        """Registers a card by its path, after validating it and the digests of its files.
 
-        Whether it fits its models is seen when they are loaded: see
-        :func:`edgesdk.models.verify.check`.
-
-        :raises CardError: the card is wrong.
-        :raises DigestMismatch, ModelNotFound: a file is another one, or not there.
+        Whether it matches its models is checked when they are loaded: see
+        :func:`edgesdk.models.verify.check`. Raises CardError if the card is invalid, and
+        DigestMismatch or ModelNotFound if a file differs or is missing.
         """
         card = load_card(Path(path))
         for variant in card.variants:
@@ -365,9 +362,8 @@ class ModelRegistry:
         return card
 
     def remove(self, name: str) -> None:
-        """Forgets an added card; its files stay.
-
-        :raises ModelNotFound: no card of that name was added; says which were.
+        """Unregisters an added card, and leaves its files. Raises ModelNotFound, listing the added
+        cards, if there is none of that name.
         """
         with locked(self._models, "added"):
             index = self._read_index()
@@ -387,7 +383,7 @@ class ModelRegistry:
     ) -> None:
         """Fetches what the variants of *cards* lack; see :func:`edgesdk.models.download.fetch`.
 
-        :raises ModelNotFound: a file is missing and its card does not say where it can be had.
+        :raises ModelNotFound: a file is missing and its card has no source.
         """
         wanted = []
         for card in cards:
@@ -401,9 +397,8 @@ class ModelRegistry:
         fetch(wanted, self.cache / "packages", progress, timeout_s=timeout_s)
 
     def asset(self, name: str, progress: Progress | None = None) -> Path:
-        """Returns the path of a video of the catalogue, fetched if need be.
-
-        :raises ModelNotFound: the catalogue has no such asset; says which it has.
+        """Returns the path of a catalogue video, fetching it if necessary. Raises ModelNotFound,
+        listing the assets, for an unknown name.
         """
         known = assets()
         if name not in known:
@@ -448,7 +443,7 @@ def _from_publisher(card: ModelCard) -> bool:
 
 
 class Asset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Describes a file to try things on, such as a video."""
+    """Describes a sample file, such as a video."""
 
     name: str
     description: str
@@ -474,15 +469,15 @@ _known: dict[tuple[Path, Path | None], tuple[list[Path], list[object], ModelCard
 
 
 def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
-    """As :func:`~edgesdk.models.card.load_card`, and the very same card as long as the card's file
-    and the files that it names are those of the last time. Thread-safe.
+    """Is a cached :func:`~edgesdk.models.card.load_card`. Thread-safe.
 
-    Reading a card takes 2 ms, and finding one among a thousand reads them all.
+    It returns the same object while the card and the files that it names are unchanged. Reading a
+    card takes 2 ms, and finding one among a thousand reads them all.
     """
     known = _known.get((path, directory))
     if known is not None and _stamp(known[0]) == known[1]:
         return known[2]
-    # Stamped before it is read: what changes meanwhile is read again the next time.
+    # Stamp before reading, so that a concurrent change is read again next time.
     before = _stamp([path])
     card = load_card(path, directory=directory)
     files = [card.file_of(variant) for variant in card.variants]
@@ -530,7 +525,7 @@ def _by_fingerprint(reference: str, prefix: str, cards: Sequence[ModelCard]) -> 
 
 
 def _nearest(name: str, known: Collection[str]) -> str:
-    """The name that was probably meant, or those there are."""
+    """Suggests the most similar name, or lists the available ones."""
     by_lower = {one.lower(): one for one in known}
     near = difflib.get_close_matches(name.lower(), by_lower, n=1)
     if near:

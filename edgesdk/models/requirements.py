@@ -24,7 +24,7 @@ _FORM = '"detect, has class person, backend openvino, precision fp32, licence MI
 
 @dataclass(frozen=True, slots=True)
 class Requirements:
-    """Says what a model has to be; empty means any."""
+    """Holds the requirements for a model. An empty field matches any."""
 
     task: str = ""
     classes: tuple[str, ...] = ()
@@ -34,7 +34,7 @@ class Requirements:
 
     def met_by(self, card: ModelCard) -> bool:
         names = {name.casefold() for name in card.classes}
-        # Who states requirements may hand over pictures, which a head cannot take.
+        # Callers with requirements pass images, which a head cannot take.
         return card.document.backbone is None and (
             self.task in ("", card.task)
             and all(c.casefold() in names for c in self.classes)
@@ -46,7 +46,7 @@ class Requirements:
         )
 
     def nearest(self, cards: Sequence[ModelCard]) -> str:
-        """Says what there is instead, in a few words."""
+        """Briefly lists the available alternatives."""
         classes = sorted({name for card in cards for name in card.classes})
         for wanted in self.classes:
             if wanted.casefold() not in map(str.casefold, classes):
@@ -60,7 +60,7 @@ class Requirements:
 def parse_requirements(text: str) -> Requirements | None:
     """Reads *text* as requirements; returns None if it is a plain name.
 
-    :raises UsageError: it is meant as requirements and one of them is none.
+    :raises UsageError: it is meant as requirements and one of them is invalid.
     """
     parts = [part.strip() for part in text.split(",")]
     if len(parts) == 1 and parts[0] not in TASKS and not parts[0].startswith("has class "):

@@ -30,20 +30,22 @@ __all__ = [
 ]
 
 FLOOR = 0.01
-"""The least of a detector's own scores that a head looks at: what it is unsure of may be right."""
-# What applications see begins here, whoever scores.
+"""The minimum detector score that a head rescores, since low-confidence detections may
+be correct.
+"""
+# The minimum score that applications receive, with or without a head.
 _SHOWN = 0.05
 _WIDTH = 640
 _CROP = (32, 64)
 _CELLS = (4, 8)
-# Where less than this is the brightest, a picture is dark.
+# A frame is dark if its brightest value is below this.
 _DARK = 150
-# Of things in one picture; what is less likely keeps its score.
+# The limit on rescored detections per frame; weaker ones keep their score.
 _MOST = 40
-# Weights stay near 0, which is the detector's own score, unless many examples pull them.
+# Regularisation towards 0, which reproduces the detector's score.
 _STIFF = 30.0
 _LEAST = 15
-# The share of what is said that may be mistaken, and what a thing counts of which nobody knows.
+# The assumed fraction of wrong labels, and the weight of an unlabelled detection.
 _MISTAKEN, _UNKNOWN = 0.1, 0.3
 
 
@@ -61,22 +63,25 @@ def glance(image: NDArray[np.uint8], colour: str = "BGR") -> NDArray[np.uint8]:
 
 
 def gain_of(image: NDArray[np.uint8]) -> float:
-    """Returns by how much *image* has to be brightened; 1 if it is not dark."""
+    """Returns the factor by which *image* must be brightened; 1 if it is not dark."""
     brightest = max(1.0, float(np.percentile(image[::4, ::4], 99)))
     return 255 / brightest if brightest < _DARK else 1.0
 
 
 def brightened(image: NDArray[np.uint8], gain: float) -> NDArray[np.uint8]:
-    """Returns *image* with *gain* times its light."""
+    """Returns *image* brightened by the factor *gain*."""
     import cv2
 
     return image if gain == 1 else np.asarray(cv2.convertScaleAbs(image, alpha=gain), np.uint8)
 
 
 class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """Holds what was learnt: *weights* by label, over what :func:`_describe` tells of a thing,
-    less *mean* and over *spread*. It has seen no picture from after *seen_ns* (UTC). *bright*: the
-    detector looks at dark pictures with :func:`gain_of` times their light."""
+    """Holds a trained head: *weights* by label over the features of :func:`_describe`, standardised
+    with *mean* and *spread*.
+
+    *seen_ns* (UTC) is the time of its newest training frame. If *bright*, dark frames are
+    brightened by :func:`gain_of` before detection.
+    """
 
     seen_ns: int
     bright: bool = False
@@ -92,9 +97,11 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def scored(
         self, found: Detections, picture: NDArray[np.uint8], width: int, least: float
     ) -> Detections:
-        """Returns *found*, in a frame *width* pixels wide that *picture* is a :func:`glance` of,
-        with how likely each thing is right as its score; those of *least* and more, the best
-        first."""
+        """Returns *found* with each score replaced by its probability of being correct, keeping
+        those of at least *least*, best first.
+
+        *picture* is the :func:`glance` of the frame, which is *width* pixels wide.
+        """
         known = [row for row, label in enumerate(found.labels) if label in self.weights]
         known = sorted(known, key=lambda row: -found.scores[row])[:_MOST]
         scores = found.scores.copy()
@@ -105,7 +112,9 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return replace(found, scores=scores).select(order[scores[order] >= least])
 
     def likely(self, found: Detections, features: NDArray[np.float64]) -> NDArray[np.float32]:
-        """Returns how likely each thing is right; its score where its label is not known."""
+        """Returns each detection's probability of being correct, or its score if its label is
+        unknown.
+        """
         pulled = _scaled(features, np.array(self.mean), np.array(self.spread))
         scores: NDArray[np.float32] = found.scores.copy()
         for label, weights in self.weights.items():
@@ -115,9 +124,12 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
 
 class LabelledPicture(NamedTuple):
-    """Says what is true of the things *found* in a picture: of each 1 where it is right, 0 where it
-    is wrong, NaN where nobody knows; and the labels of those that were *missed*. *bright*: what was
-    found after :func:`brightened`."""
+    """Holds the labels of the detections *found* in a frame: 1 if correct, 0 if false, NaN if
+    unknown.
+
+    *missed* lists the classes of undetected objects. *bright* holds the detections after
+    :func:`brightened`.
+    """
 
     utc_ns: int
     found: Detections
@@ -141,8 +153,9 @@ class LabelledPicture(NamedTuple):
 
 
 def train_head(pictures: Sequence[LabelledPicture]) -> ScoreHead | None:
-    """Returns what *pictures* teach; None where they have too few things of every label, or only
-    right or only wrong ones."""
+    """Trains a head on *pictures*. Returns None if no label has enough examples, both correct and
+    false.
+    """
     features = np.concatenate([one.features for one in pictures])
     scores = np.concatenate([one.found.scores for one in pictures])
     right = np.concatenate([one.right for one in pictures])
@@ -169,8 +182,9 @@ def train_head(pictures: Sequence[LabelledPicture]) -> ScoreHead | None:
 
 
 def average_precision(pictures: Sequence[LabelledPicture], head: ScoreHead | None = None) -> float:
-    """Returns the area under precision over recall, mean of the labels by how many things they
-    have; as the detector scores, or *head*."""
+    """Returns the average precision, weighted by each label's object count, with the detector's
+    scores or those of *head*.
+    """
     labels = np.array([label for one in pictures for label in one.found.labels], object)
     right = np.concatenate([one.right for one in pictures])
     scores = np.concatenate(
@@ -193,10 +207,10 @@ def average_precision(pictures: Sequence[LabelledPicture], head: ScoreHead | Non
 def _regression(
     x: NDArray[np.float64], scores: NDArray[np.float64], right: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Returns the likeliest *w* of sigmoid(logit(*scores*) + x w), by Newton's method.
+    """Returns the most likely *w* of sigmoid(logit(*scores*) + x w), by Newton's method.
 
-    Some of what is said is mistaken: what contradicts all else pulls little. Where nobody knows,
-    the score had better stay, so that few verdicts change little.
+    The loss is robust to wrong labels. Unlabelled detections are pulled towards their original
+    score, so that a few annotations have little effect.
     """
     known = ~np.isnan(right)
     mistaken = np.where(known, _MISTAKEN, 0.0)
@@ -242,8 +256,9 @@ def _gradients() -> Any:
 
 
 def _describe(found: Detections, picture: NDArray[np.uint8], width: int) -> NDArray[np.float64]:
-    """Returns for each thing its score, place, size and overlap with better ones, and its crop's
-    gradients and colours: ``[n, 400]``."""
+    """Returns for each detection its score, place, size and overlap with better ones, and its
+    crop's gradients and colours: ``[n, 400]``.
+    """
     import cv2
 
     tall, wide = picture.shape[:2]
@@ -264,7 +279,7 @@ def _describe(found: Detections, picture: NDArray[np.uint8], width: int) -> NDAr
     )  # fmt: skip
     if not len(found):
         return np.zeros((0, place.shape[1] + 288 + 3 * _CELLS[0] * _CELLS[1]))
-    # All crops one below the other, each with a margin of a pixel: one call describes them all.
+    # Stack all crops with a one-pixel margin, so that one call computes all features.
     across, down = _CROP
     crops = np.empty((len(found), down + 2, across + 2, 3), np.uint8)
     for row, (x1, y1, x2, y2) in enumerate(boxes.tolist()):

@@ -65,12 +65,13 @@ class GoldenDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
 
 @dataclass(frozen=True)
 class VerifyResult:
-    """Says what one variant did on one backend.
+    """Holds the result of verifying one variant on one backend.
 
-    outcome: ``agrees`` or ``disagrees`` with the golden outputs; ``runs`` where there are none;
-    ``failed``; ``unavailable`` (the backend); ``absent`` (the file). difference: the largest, as a
-    part of an output's range. detections: decoded from the golden input, best first; None unless
-    the model is a detector.
+    Attributes:
+        outcome: ``agrees`` or ``disagrees`` with the golden outputs, ``runs`` if there are none,
+            ``failed``, ``unavailable`` (the backend) or ``absent`` (the file).
+        difference: The largest difference, as a fraction of an output's range.
+        detections: Decoded from the golden input, best first. None unless the model is a detector.
     """
 
     file: str
@@ -94,7 +95,7 @@ def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Ite
 
     Outputs and decoded detections are compared with the card's golden ones; where it has none, with
     the first run. recording: the golden file is about to be written, so it may be missing. Yields
-    as each run ends; what goes wrong is a verdict, not an error.
+    as each run ends; failures are yielded as results, not raised.
     """
     named = card.document.golden
     is_new = recording and named is not None and not (card.path.parent / named.outputs).exists()
@@ -113,11 +114,11 @@ def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Ite
 
 
 def check(card: ModelCard) -> None:
-    """Loads every variant that is here, in the first of its backends that has a free device on this
-    machine, and holds the card against it.
+    """Loads every present variant, in the first of its backends that has a free device on this
+    machine, and checks the card against it.
 
-    :raises CardError: the card does not fit the model.
-    :raises ModelInvalid, ModelUnsupported: the model cannot be loaded.
+    :raises CardError: the card does not fit the model. :raises ModelInvalid, ModelUnsupported: the
+    model cannot be loaded.
     """
     entries = {entry.name: entry for entry in discover()}
     for variant in filter(card.is_present, card.variants):
@@ -277,7 +278,7 @@ def _measure(card: ModelCard, variant: Variant, backend: str, session: Session) 
         precision=described.precision,
         milliseconds=round(min(took) * 1e3, 2),
         inferred=dict(codec.inferred),
-        # Boxes that a runtime made by itself compare with no output of the file.
+        # Boxes that a runtime decodes itself correspond to no output of the file.
         outputs={} if described.decoded else sample_outputs(card, roles),
         detections=detections,
     )
@@ -306,9 +307,10 @@ def load_golden(card: ModelCard) -> GoldenDocument | None:
 
 
 def sample_outputs(card: ModelCard, roles: Mapping[str, NDArray[Any]]) -> dict[str, GoldenOutput]:
-    """Returns what is kept of the outputs by role.
+    """Returns the golden samples of the outputs, by role.
 
-    Of a model that thins its own boxes only the scores: rows that score alike change places.
+    For a model with built-in NMS only the scores are sampled, because rows with similar scores can
+    swap.
     """
     thinned = isinstance(card.decode, SsdNms | TflitePostprocess)
     return {

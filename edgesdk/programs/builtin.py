@@ -16,7 +16,7 @@ import edgesdk as edge
 
 Image = NDArray[Any]
 
-# Nobody waits for these results: a busy machine may take its time.
+# These results are not latency-sensitive.
 _DEADLINE = "10s"
 _GREEN = (0, 200, 0)
 
@@ -30,7 +30,7 @@ def archive(image: np.ndarray) -> edge.Measurement:
 
 @edge.app(deadline=_DEADLINE)
 def image_archival(camera: edge.Camera) -> Any:
-    """Image archival: keeps pictures, one a second unless told otherwise."""
+    """Image archival: stores frames, one per second by default."""
     return camera.sample(fps=1).apply(archive)
 
 
@@ -53,7 +53,7 @@ class Motion:
 
 @edge.app(deadline=_DEADLINE)
 def motion_estimation(camera: edge.Camera) -> Any:
-    """Motion estimation: the share of the picture that moves, in percent, and where."""
+    """Motion estimation: the percentage of the frame that moves, and its mask."""
     return camera.sample(fps=5).apply(Motion)
 
 
@@ -94,7 +94,7 @@ def reported(program: str, what: str, image: Image, boxes: list[list[int]]) -> e
 
 @edge.app(deadline=_DEADLINE)
 def moving_objects_detection(camera: edge.Camera) -> Any:
-    """Moving objects detection: how many things move, and a box round each."""
+    """Moving objects detection: the number of moving objects, and their bounding boxes."""
     return camera.sample(fps=5).apply(MovingObjects)
 
 
@@ -178,8 +178,8 @@ class FeatureTracks:
 
 @edge.app(deadline=_DEADLINE)
 def feature_tracking(camera: edge.Camera) -> Any:
-    """Feature tracking: corners that are followed, how many move, and their mean speed in pixels a
-    second."""
+    """Feature tracking: the number of tracked and of moving corners, and their mean speed in
+    pixels per second."""
     return camera.sample(fps=5).apply(FeatureTracks)
 
 
@@ -217,7 +217,7 @@ def show_humans(image: np.ndarray, humans: edge.Detections) -> edge.Measurement:
 
 @edge.app(deadline=_DEADLINE)
 def human_detection(camera: edge.Camera) -> Any:
-    """Human detection: how many people are seen, and a box round each."""
+    """Human detection: the number of people, and their bounding boxes."""
     frames = camera.sample(fps=1)
     return frames.apply(show_humans, frames.apply(find_humans))
 
@@ -230,8 +230,8 @@ def show_people(image: np.ndarray, people: edge.Detections) -> edge.Measurement:
 
 @edge.app(deadline=_DEADLINE)
 def people(camera: edge.Camera) -> Any:
-    """People: how many are seen, and a box round each, by a neural network: surer than human
-    detection, and quicker."""
+    """People: the number of people and their bounding boxes, from a neural network that is more
+    accurate and faster than human detection."""
     frames = camera.sample(fps=1)
     found = frames.detect("person-ssdlite", classes=["person"], score=0.5)
     return frames.apply(show_people, found)

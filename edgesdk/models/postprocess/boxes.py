@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-# what enters suppression at most: greedy suppression costs (kept x candidates)
+# the limit on NMS candidates, since greedy NMS costs kept x candidates
 MAX_CANDIDATES = 3000
 _BLOCK = 64
 
@@ -27,8 +27,11 @@ class ScoredBoxes:
 
 
 def suppress(found: ScoredBoxes, *, iou: float, agnostic: bool, keep: int) -> ScoredBoxes:
-    """Suppresses boxes greedily: best first, a box that overlaps a kept one by more than *iou* (of
-    the same class, unless *agnostic*) goes; at most *keep* stay."""
+    """Applies greedy NMS, keeping at most *keep* boxes.
+
+    In score order, a box is removed if its IoU with a kept box exceeds *iou*. Only boxes of one
+    class are compared, unless *agnostic*.
+    """
     if len(found.scores) < 2:
         return found
     order = np.argsort(-found.scores, kind="stable")[:MAX_CANDIDATES]
@@ -36,7 +39,7 @@ def suppress(found: ScoredBoxes, *, iou: float, agnostic: bool, keep: int) -> Sc
     alive = np.ones(len(order), np.bool_)
     kept: list[int] = []
     for start in range(0, len(order), _BLOCK):
-        # rows that earlier blocks killed are left out; those of this block still may fall
+        # skip rows that earlier blocks suppressed; rows of this block may still be suppressed
         rows = start + np.flatnonzero(alive[start : start + _BLOCK])
         overlaps = _overlaps(boxes, rows, start, iou)
         if not agnostic:
@@ -92,9 +95,11 @@ def best_class(
 
 
 def to_corners(boxes: NDArray[Any], order: str) -> NDArray[Any]:
-    """Converts ``[n, 4]`` in *order* to x1, y1, x2, y2; sizes follow the corner in ``xywh``, the
-    centre in ``centre``. Of ``turned`` ones, whose angle is the fifth number, the upright boxes
-    around them."""
+    """Converts ``[n, 4]`` in *order* to x1, y1, x2, y2.
+
+    In ``xywh`` the size follows the corner, and in ``centre`` the centre. Oriented boxes
+    (``turned``, with the angle as fifth number) become their axis-aligned bounding boxes.
+    """
     if order == "xywh":
         return np.concatenate([boxes[:, :2], boxes[:, :2] + boxes[:, 2:4]], 1, dtype=np.float32)
     if order == "turned":

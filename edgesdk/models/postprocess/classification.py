@@ -23,7 +23,7 @@ def classify(
     """Returns the best ``spec.top`` classes of each image; scores: see :func:`rows_of`."""
     for row in rows_of(scores, images, width):
         values = activate(row, spec)
-        if values.size == 1 and len(labels) == 2:  # "no" and "yes": the model tells the second
+        if values.size == 1 and len(labels) == 2:  # "no" and "yes": the model outputs the second
             values = np.array([1 - values[0], values[0]])
         best = np.argsort(-values, kind="stable")[: spec.top]
         ids = [int(i) + spec.class_offset for i in best]
@@ -47,7 +47,9 @@ def activate(row: NDArray[Any], spec: Classify) -> NDArray[np.float32]:
 def embed(
     vectors: NDArray[Any], images: int, spec: Embed, width: int | None = None
 ) -> Iterator[Embedding]:
-    """Returns one vector an image; of length 1 if the card says so. A zero vector stays zero."""
+    """Returns one vector per image, with unit length if the card requests it. A zero vector stays
+    zero.
+    """
     for row in rows_of(vectors, images, width):
         vector = row.astype(np.float32)
         if spec.normalise:
@@ -56,10 +58,11 @@ def embed(
 
 
 def rows_of(array: NDArray[Any], images: int, width: int | None) -> NDArray[Any]:
-    """``[images, n]`` of one row an image, whatever axes of length 1 there are around it, as in
-    ``[1, n, 1, 1]`` or ``[n]``.
+    """Returns ``[images, n]`` with one row per image, ignoring axes of length 1, as in ``[1, n, 1,
+    1]`` or ``[n]``.
 
-    width: how many numbers an image has, where the runtime tells; else axis 0 is the batch.
+    *width* is the number of values per image, if the runtime reports it. Otherwise axis 0 is the
+    batch.
     """
     if width:
         return array.reshape(-1, width)[:images]

@@ -121,7 +121,7 @@ class Detector:
         return finite_boxes(to_corners(boxes, order), scores, classes)
 
     def _thinned(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> Found:
-        """Boxes that the model itself has thinned, of which ``count`` are meant."""
+        """Decodes boxes after built-in NMS, of which the first ``count`` are valid."""
 
         def column(role: str) -> NDArray[Any]:
             array = roles[role]  # [batch, n] or [batch, n, 1]
@@ -220,7 +220,7 @@ class Detector:
         image: int,
         score: float,
     ) -> tuple[str, NDArray[Any], NDArray[Any], NDArray[Any]]:
-        """Boxes that the model has thinned, one a row, after the order of their numbers."""
+        """Decodes boxes after built-in NMS, one per row, in the card's column order."""
         ((role, rows),) = roles.items()
         columns = kind.columns if isinstance(kind, YoloNmsFree) else "image class score x1 y1 x2 y2"
         if columns is None:
@@ -246,10 +246,10 @@ class Detector:
     def _predictions(
         self, roles: Mapping[str, NDArray[Any]], image: int, fixed: int, extra: int
     ) -> NDArray[Any]:
-        """``[boxes, fixed + classes]`` of one image, whichever way the model lays it.
+        """Returns ``[boxes, fixed + classes]`` for one image, in either layout of the model.
 
-        It is told by the number of labels, else by how many boxes a usual model has, else the
-        shorter side is the columns. Where both sides are equal the family's own layout counts.
+        The layout is inferred from the number of labels, then from the usual number of boxes, and
+        otherwise the shorter axis is the columns. If both are equal, the family's default applies.
         """
         rows = self._image_of(roles["predictions"], image, 3)
         tall, wide = rows.shape

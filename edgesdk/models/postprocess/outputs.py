@@ -32,7 +32,7 @@ class Binding:
 def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) -> Binding:
     """Binds the roles of *card* to *tensors*: specs of a session, or arrays, by name.
 
-    :raises CardError: a named output is not there, or a role cannot be told from shapes.
+    :raises CardError: a named output is missing, or a role cannot be inferred from shapes.
     """
     names: dict[str, str] = {}
     quantisation: dict[str, Quantisation] = {}
@@ -77,7 +77,7 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
 
 
 def real_values(array: NDArray[Any], quantisation: Quantisation | None) -> NDArray[Any]:
-    """Returns an output as the numbers it means: float32 where it was quantised or halved."""
+    """Returns an output's real values, as float32 if it was quantised or float16."""
     if quantisation is not None and array.dtype.kind in "iu":
         real = array.astype(np.float32)
         real -= quantisation.zero_point

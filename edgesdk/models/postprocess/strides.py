@@ -15,7 +15,7 @@ from edgesdk.models.postprocess.boxes import best_class, logit, sigmoid, softmax
 Found = tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
 """Boxes ``[n, 4]`` as the model has them, scores and classes ``[n]``."""
 
-# Widths and heights in pixels, three a stride, the finest first.
+# Widths and heights in pixels, three per stride, the finest first.
 _FINE = 10, 13, 16, 30, 33, 23, 30, 61, 62, 45, 59, 119, 116, 90, 156, 198, 373, 326
 _COARSE = 12, 16, 19, 36, 40, 28, 36, 75, 76, 55, 72, 146, 142, 110, 192, 243, 459, 401
 _TINY = 23, 27, 37, 58, 81, 82, 81, 82, 135, 169, 344, 319
@@ -68,8 +68,9 @@ def decode_cells(
     score: float,
 ) -> Found | None:
     """Decodes boxes and scores that *arrays*, all of one image, have for each cell; None if they do
-    not fit. Strides are told apart by how many cells they have. classes: how many there are at
-    least, if known."""
+    not fit. Strides are distinguished by their cell count. classes: how many there are at least, if
+    known.
+    """
     maps = maps_of(arrays, size)
     parts = [a.reshape(a.shape[0] * a.shape[1], -1) for of in maps.values() for a in of]
     parts = parts or [a for a in arrays if a.ndim == 2]
