@@ -227,7 +227,7 @@ def test_a_script_that_hangs_is_ended_and_begun_again_so_many_times_only(
     for _ in range(1 + application.RESTARTS):
         with pytest.raises(ProgramError, match=r"script.py: took more than 0.3 s"):
             look()
-    with pytest.raises(ProgramError, match="began again 1 time"):
+    with pytest.raises(ProgramError, match="restarted 1 time"):
         look()
 
 
@@ -302,7 +302,7 @@ def test_nonsense_from_a_script_costs_its_frame_only(tmp_path: Path) -> None:
 def test_a_script_that_never_asks_for_a_frame_is_told_how(tmp_path: Path) -> None:
     file = tmp_path / "other.py"
     file.write_text("print('done')")
-    with pytest.raises(ProgramError, match=r"other.py: ended without .*camera.open"):
+    with pytest.raises(ProgramError, match=r"other.py: exited without .*camera.open"):
         looker(Path(f"{file}:script"))()
 
 
