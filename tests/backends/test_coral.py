@@ -127,7 +127,7 @@ def test_a_missing_stick_and_a_file_for_the_cpu_are_refused_with_the_reason(
     stick.backend = coral.Coral()
     assert stick.backend.devices() == []
     assert stick.backend.probe().detail == "no Edge TPU was found"
-    with pytest.raises(DeviceUnavailable, match="it has none"):
+    with pytest.raises(DeviceUnavailable, match="available: none"):
         stick.open("usb:0")
     monkeypatch.setattr(coral, "backend", lambda: stick.backend)
     with pytest.raises(
