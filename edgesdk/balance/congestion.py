@@ -18,13 +18,13 @@ _MEASURED_DECAY_NS = 30 * SECOND
 _SLOW_NS = 18 * SECOND
 _RECENT_NS = 30 * SECOND
 _ARRIVED_LEAST = 0.3
-"""Share of peers' data that arrived in time below which the way here counts as constrained."""
+"""The inbound link is constrained if less than this fraction of peers' data arrives in time."""
 
 
 class LinkClass:
-    """Holds the state of the links to one class of peers, those of this site or all others.
+    """The state of the links to one class of peers: this site's, or all others.
 
-    The window of groups in flight is moved by delay, as in TCP Vegas.
+    The window of groups in flight is adjusted by delay, as in TCP Vegas.
     """
 
     def __init__(self, window: float) -> None:
@@ -183,8 +183,7 @@ class CongestionControl:
 
 @dataclass(eq=False, slots=True)
 class IncomingData:
-    """Describes data that a peer will send: when their first byte comes, how long they take on this
-    node's interface, and when the last byte has been received."""
+    """An expected transfer from a peer: its start, its duration on this interface, and its end."""
 
     starts_ns: int
     takes_ns: int
@@ -192,11 +191,10 @@ class IncomingData:
 
 
 class IngressQueue:
-    """Predicts when data of peers will have arrived, each behind the data of earlier reservations.
+    """Predicts when peers' data will arrive, queued after the data of earlier reservations.
 
-    Two senders to one node are slower than each of them can know; only the receiver knows of both.
-    With interfaces of 20 Mb/s, where a group takes 100 ms, 0.96 of the frames are in time with it
-    and 0.89 without.
+    Only the receiver knows that two senders are competing for its link. With 20 Mb/s interfaces, on
+    which a group takes 100 ms, goodput is 0.96 with this queue and 0.89 without.
     """
 
     def __init__(self, settings: Settings) -> None:

@@ -161,7 +161,7 @@ class BalancerContext:
         self.demand = Demand(local)
         self.actions: list[Action] = []
         self.stalls = 0
-        """How often this node itself was held up."""
+        """The number of times that this node has stalled."""
         self.use: dict[int, DecayingRate] = {}
         """Local load per model key, in seconds of work per second."""
         self._sent = DecayingRate()

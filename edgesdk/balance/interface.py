@@ -36,8 +36,9 @@ class FrameGroup:
     """Share of the links relative to other applications; above 0."""
     reach: Reach
     interactive: bool = False
-    """Its client asks again only when it has the answer, so the earliest end is the best, not any
-    before the deadline."""
+    """The client waits for the result before its next request, so the group should finish as early
+    as possible, not merely by its deadline.
+    """
 
 
 class LocalScheduler(Protocol):
@@ -60,7 +61,7 @@ class LocalScheduler(Protocol):
         """
 
     def cancel(self, reservation: Reservation) -> None:
-        """Gives a reservation back; one that was claimed or has expired is left alone."""
+        """Cancels a reservation. No effect if it was claimed or has expired."""
 
     def cost_ns(self, model: int, items: int) -> int:
         """Returns an upper estimate of the time of one batch; 0 if the model is not resident."""
@@ -204,12 +205,12 @@ def group_size(
     most: int = GROUP_MAX,
     spare: float = 0.4,
 ) -> int:
-    """Returns how many frames to gather, 1 to *most*, so that the oldest still has time.
+    """Returns the largest group size, 1 to *most*, at which the oldest frame meets its deadline.
 
-    A group's deadline is that of its oldest frame, which waits ``(n - 1) * period_ns`` for the
-    others; then come ``wire_ns(n)`` if it may be offloaded, and ``cost_ns(n)``, on the slowest node
-    that is to be of use. *spare* of the deadline stays free for queues. Larger groups pay a batch's
-    start-up less often, so the largest that fits is the best; 1 where none fits.
+    The oldest frame waits ``(n - 1) * period_ns`` for the others. The group then needs
+    ``wire_ns(n)`` if it may be offloaded, and ``cost_ns(n)`` on the slowest node that should be
+    usable. The fraction *spare* of the deadline is left for queueing. Larger groups amortize the
+    per-batch overhead better. Returns 1 if no size fits.
     """
     size = 1
     for n in range(2, most + 1):

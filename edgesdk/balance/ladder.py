@@ -19,20 +19,21 @@ PERIOD_NS = SECOND
 """Between two calls of :meth:`LadderPolicy.update`."""
 
 _BEGIN, _LOST = 0.08, 0.04
-"""Shares of lost frames from which on results become less exact at all, and then still less. Below
-a load of 1 some are lost too, where bursts meet; to be less exact would cost more than those."""
+"""The frame loss ratios at which degradation starts, and at which it continues. Bursts cause some
+loss even below a load of 1, and degrading would cost more than those frames.
+"""
 _CALM = 0.02
 _FULL = 0.9
-"""Utilisation above which there is no time for more exact results."""
+"""The utilisation above which accuracy is not raised."""
 _FITS = 0.95
 """The highest predicted utilisation at which a more accurate rung is chosen."""
 _PATIENCE_NS = 2 * SECOND
-"""So long it has to be calm before results become more exact again."""
+"""How long the load must stay low before accuracy is raised again."""
 _RISE, _FALL = 5.0, 1.5
 """How fast the price reacts to lost frames and to idle capacity."""
 _FALL_MOST = 0.2
 _ALIKE = 0.2
-"""Part of the way to the mean price of all nodes that a node goes in a period."""
+"""The fraction by which a node's price approaches the cluster's mean in each period."""
 _MEMORY = 0.5
 """The weight of the previous period."""
 
@@ -105,8 +106,10 @@ class LadderPolicy:
         self._streams.pop(key, None)
 
     def record(self, frames: int, lost: int) -> None:
-        """Counts frames that have ended, *lost* of them without a result in time: those of all of
-        this node's cameras, whether they have a ladder or not."""
+        """Counts ended frames, of which *lost* had no result in time.
+
+        It covers all of this node's cameras, with or without a ladder.
+        """
         self._frames += frames
         self._lost += lost
 

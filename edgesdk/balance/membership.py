@@ -28,7 +28,7 @@ from edgesdk.balance.messages import (
 from edgesdk.balance.settings import MS, SECOND
 
 _NEED_NS = 60 * SECOND
-"""After such a time without groups for it, a model needs no holders in the view."""
+"""A model that had no groups for this long no longer needs holders in the view."""
 _ADDRESSES_MAX = 256
 
 
@@ -45,7 +45,7 @@ class Membership:
         self._known_addresses: dict[int, MemberInfo] = {}
         self._holders: dict[int, list[PeerRecord]] = {}
         self._needs: dict[int, int] = {}
-        """Key of a model -> when there was a group for it last."""
+        """Model key -> the time of its latest group."""
         self._exchange_wait_ns = SECOND // 2
 
     def start(self, now_ns: int) -> None:
@@ -217,7 +217,7 @@ class Membership:
                 if len(self.members) < settings.view:
                     self._connect_known(None)
                 break
-            # Of this site until a third of the view is.
+            # Prefer peers of this site until they make up a third of the view.
             here = sum(1 for p in self.watched.values() if p.link == SAME_SITE)
             wanted = SAME_SITE if here < settings.same_site * settings.view else CROSS_SITE
             of_site = [p for p in free if p.link == wanted] or free

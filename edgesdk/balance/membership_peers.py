@@ -10,7 +10,7 @@ NEVER_NS = -(1 << 62)
 _DOUBT_NS = 1_000_000_000
 _FADE_NS = 1_000_000_000
 _UNKNOWN_NS = 250_000_000
-"""Time to answer for a peer whose round trip was never measured."""
+"""The reply timeout for a peer whose round-trip time has not been measured."""
 _TOGETHER_NS = 250_000_000
 _IDLE = 1.02
 """Idle share of an idle peer; a little more than all, so that a busy one is not ruled out."""
@@ -28,7 +28,7 @@ class PeerRecord:
     srtt_ns: int = 0
     rtt_var_ns: int = 0
     doubted_ns: int = NEVER_NS
-    # By its last digest, which came at heard_ns.
+    # From its latest digest, received at heard_ns.
     digest: Digest | None = None
     heard_ns: int = NEVER_NS
     incarnation: int = -1
@@ -49,7 +49,7 @@ class PeerRecord:
     costs: dict[tuple[int, int], int] = field(default_factory=dict)  # (model, frames) -> ns
     # Model -> the variant that it lacks.
     missing_variants: dict[int, int] = field(default_factory=dict)
-    refused: dict[int, int] = field(default_factory=dict)  # model -> when it last had no room
+    refused: dict[int, int] = field(default_factory=dict)  # model -> time of the last rejection
     # Digest subscriptions in both directions.
     watched_ns: int = NEVER_NS  # when it was asked for digests last
     declined_ns: int = NEVER_NS  # when it had too many watchers

@@ -99,7 +99,7 @@ class FairQueue(Generic[T]):
             finish[app] += payload_bytes / weight
 
     def push(self, app: int, what: T, *, first: bool = False) -> None:
-        """Adds *what* behind the others of *app*, or as its *first*."""
+        """Appends *what* to the queue of *app*, or prepends it if *first* is true."""
         queue = self._queues.setdefault(app, deque())
         if first:
             queue.appendleft(what)
@@ -107,7 +107,7 @@ class FairQueue(Generic[T]):
             queue.append(what)
 
     def pop(self, *, newest: bool = False) -> T:
-        """Removes and returns what is next: the oldest of its application, or the *newest*.
+        """Removes and returns the next application's oldest entry, or its *newest*.
 
         Raises KeyError if the queue is empty.
         """
@@ -184,7 +184,7 @@ class SendQueue:
         self._drain_later(now_ns)
 
     def drain(self, now_ns: int) -> None:
-        """Lets groups go while the links have room."""
+        """Releases queued groups while the links have capacity."""
         turns, congestion = self._turns, self._context.congestion
         while (
             len(turns)

@@ -25,18 +25,19 @@ class Settings:
     period_ns: int = 8 * SECOND
     """Between two digests to a watcher."""
     exchange_ns: int = 30 * SECOND
-    """Between two exchanges of members with a random peer, once the view is full."""
+    """The interval between membership exchanges with a random peer, once the view is full."""
     broadcast_ns: int = 1 * SECOND
     """Minimum interval between unscheduled digests, which announce new models or higher demand."""
 
-    # Choice of a place.
+    # Routing.
     headroom: float = 0.3
-    """Share of the time left that a local group must leave free, so that later groups find room."""
+    """The fraction of its remaining time that a local group must leave free for later groups."""
     ample_ns: int = 800 * MS
     """Time left that counts as ample; with less, headroom shrinks in proportion."""
     busy_headroom: float = 1.0
-    """Added to the headroom for each unit of utilisation above 0.8: a busy node keeps its room for
-    groups that have no choice."""
+    """Extra headroom per unit of utilisation above 0.8, so that a busy node keeps its capacity for
+    groups that cannot run elsewhere.
+    """
     first_quotes: int = 1
     """Peers asked at once in the first round."""
     good_start: float = 0.3
@@ -65,7 +66,7 @@ class Settings:
     least_slack_ns: int = 20 * MS
     """Least slack that counts in a peer's weight."""
     silence_ns: int = 20 * MS
-    """Least time that a peer has to answer an offer."""
+    """The minimum time that a peer has to reply to an offer."""
     end_tightening: float = 0.5
     """How far the promised end of a reservation is moved from the deadline towards the expected
     end. 1 leaves the scheduler no freedom to reorder; with 0 a frozen peer is noticed only at the
@@ -106,11 +107,11 @@ class Settings:
 
     # Fairness between models.
     fair_share: float = 0.8
-    """A model that is served less than this gets room from those that are served better."""
+    """A model with a lower served fraction gets capacity from better-served models."""
     overload: float = 0.87
     """Mean share served of all models below which that begins."""
     fairness: float = 14.0
-    """Room in batches of that model, for each unit of share that it lacks; 0 = none."""
+    """The time reserved for that model, in batches per unit of missing share. 0 disables it."""
 
     reservations_a_peer: int = 64
-    """Reservations that one peer may have here at a time."""
+    """The maximum number of concurrent reservations per peer."""

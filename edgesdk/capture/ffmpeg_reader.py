@@ -390,7 +390,7 @@ def _prepare(source: Source, codec: str, recorded: bool, context: VideoCodecCont
 
 
 def _nanoseconds(units: int | None, base: Any) -> int | None:
-    # In integers: a product of fractions takes longer than all else that is done for a packet.
+    # Use integers: multiplying Fractions would dominate the per-packet cost.
     if units is None or base is None:
         return None
     return int(units * base.numerator * SECOND // base.denominator)
@@ -471,7 +471,7 @@ _ANSWERED = re.compile(
 
 
 def _redirected(log: Sequence[str]) -> str | None:
-    """Returns where the camera sent FFmpeg to, if it did."""
+    """Returns the redirect target, if the camera sent one."""
     found = [match[1] for line in log if (match := _REDIRECTED.match(line))]
     return found[-1] if found else None
 

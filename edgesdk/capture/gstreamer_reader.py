@@ -36,7 +36,7 @@ def open_pipeline(source: Source) -> Reader:
     """Opens ``gst:PIPELINE``; a conversion to BGR and an appsink are added to its end.
 
     Raises:
-        CaptureError: nothing here brings GStreamer, or the pipeline does not start.
+        CaptureError: GStreamer is not installed, or the pipeline fails to start.
     """
     try:
         import gi  # type: ignore[import-not-found]

@@ -36,7 +36,7 @@ SMALLEST_LIMIT = 1 << 20
 # Consecutive undecodable frames after which the connection is closed.
 GARBAGE_PICTURES = 30
 REDIRECTS_MAX = 5
-# A camera that was busy is asked again after so long at most, however long the interval is.
+# The maximum delay before retrying a busy camera, regardless of the snapshot interval.
 BUSY_WAIT = 1.0
 _LINE_MAX = 1 << 16
 
@@ -56,18 +56,18 @@ _SEARCHED_BYTES = 1 << 14
 
 
 class NotJpeg(CaptureError):
-    """Reports a server that answers, but not with JPEGs over HTTP as httpx reads it."""
+    """The server responds, but not with JPEGs over HTTP that httpx can parse."""
 
 
 class CameraClient:
-    """GETs one URL again and again. Credentials go to the URL's own host and to no other, nor from
-    https to http.
+    """GETs one URL repeatedly. Credentials are sent only to its host, and never from https to http.
 
-    They are sent when the camera has refused a request without them: as Digest where it asks for
-    that, else as Basic, also where it names no scheme, or shows a page instead.
+    Credentials are sent after the camera has rejected a request without them. Digest is used if the
+    camera asks for it. Otherwise Basic is used, even if the camera names no scheme or returns a
+    sign-in page.
 
-    *timeout* bounds the way to the answer's headers, all waits together; while the body is read,
-    twice as much bounds each wait. *private*: it may lead into a private network.
+    *timeout* bounds the total time until the response headers, and twice that bounds each read of
+    the body. *private* allows connections to private networks.
     """
 
     def __init__(
@@ -103,8 +103,8 @@ class CameraClient:
         """Returns a response with status 200, whose body is not read yet. The caller closes it.
 
         Raises:
-            CaptureError: no answer within the timeout, or another status. The message names no
-                URL: the caller adds its redacted one.
+            CaptureError: a timeout or another status. The message contains no URL; the caller
+                adds the redacted one.
         """
         response = self._follow()
         login = self._login
@@ -164,10 +164,10 @@ class CameraClient:
 
 
 class _Transport(httpx.BaseTransport):
-    """Sends httpx's requests by Python's own client, which takes headers as browsers and curl do:
-    httpx's refuses an answer for a blank before a colon, or two lengths.
+    """An httpx transport on Python's HTTP client, which parses headers leniently like curl.
 
-    Every request, redirected ones too, connects here; not *private*: to public addresses only.
+    httpx's own rejects a space before a colon, or two lengths. Every request, including redirects,
+    connects here. Unless *private* is true, only public addresses are allowed.
     """
 
     def __init__(self, trusted: ssl.SSLContext, *, private: bool) -> None:
@@ -380,7 +380,7 @@ class HttpReader:
             if count > 1:
                 raise self._error("the server ended the stream")
             self._snapshots = True
-            # The grid stays where it began; a slow answer costs the ticks that it took.
+            # Keep the original schedule: a slow response skips the ticks that it overlapped.
             ticks = max(ticks + 1, int((time.monotonic() - self._began) / source.interval))
             wait = max(0.0, self._began + ticks * source.interval - time.monotonic())
             self._sleep(wait if count else min(wait, BUSY_WAIT))
@@ -397,7 +397,7 @@ class HttpReader:
         patience = 2 * self._source.timeout
         until = time.monotonic() + patience
         kind = _kind(response)
-        # Some cameras leave the connection open behind a snapshot, or add a preview to it.
+        # Some cameras keep the connection open after a snapshot, or append a thumbnail.
         ends = self._snapshots or "content-length" in response.headers
         one = ends and kind.startswith("image/")
         failure: CaptureError | None = None
@@ -450,7 +450,7 @@ class HttpReader:
                 self._source.refuse_bomb(header.width, header.height)
                 qp = header.qp
             packet = av.Packet(data)
-            packet.is_keyframe = True  # else a PNG is added to the one before
+            packet.is_keyframe = True  # otherwise a PNG is added to the previous one
             frames = self._decoder.decode(packet)
             if frames and (codec != "mjpeg" or self._jpegs.is_whole(data)):
                 self._garbage = 0

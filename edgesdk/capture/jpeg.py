@@ -123,7 +123,7 @@ def _is_exact(data: bytes, max_pixels: int) -> bool:
         header = read_header(data)
         if header.width * header.height > max_pixels:
             return True
-        # The smallest there is: nothing but the data is decoded.
+        # Decode at the smallest scale, since only the entropy decoding matters.
         simplejpeg.decode_jpeg(data, "GRAY", min_height=1, min_width=1, strict=True)
     except DamagedJpeg:
         return False
@@ -150,7 +150,7 @@ class JpegSplitter:
         # Offset of the image's entropy-coded data, or 0 while its headers are incomplete.
         self._data = 0
         self._searched = 0
-        # Content-Length spares the search where it proves right.
+        # A correct Content-Length avoids the search.
         self._length = 0
         self._lengths_fit = True
 

@@ -36,7 +36,7 @@ class CameraLogin(httpx.Auth):
 
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
         """Yields the requests of one exchange; see :class:`httpx.Auth`."""
-        request.headers.encoding = "utf-8"  # of a user name with umlauts
+        request.headers.encoding = "utf-8"  # for non-ASCII user names
         if self.basic:
             yield from self._basic.auth_flow(request)
             return
@@ -188,7 +188,7 @@ class RtspLogin(threading.Thread):
 
 
 class _Address(httpx.URL):
-    """The whole address, which RTSP's requests name and Digest answers are made of."""
+    """The full URL, which RTSP uses in requests and Digest responses."""
 
     @property
     def raw_path(self) -> bytes:

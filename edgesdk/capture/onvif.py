@@ -23,7 +23,7 @@ from edgesdk.redaction import split_url
 
 __all__ = ["OnvifCamera", "OnvifStream", "ask_onvif", "read_xml"]
 
-# Where cameras of known makes have the service; the last two are Tapo's and no-name ones'.
+# Common ONVIF ports. The last two are used by Tapo and by unbranded cameras.
 PORTS = (80, 8000, 8080, 2020, 8899)
 ANSWER_BYTES_MAX = 1 << 20
 _ANSWER_S = 5.0
@@ -61,10 +61,10 @@ class OnvifCamera:
 def ask_onvif(
     url: str, *, timeout: float = 2.0, ports: tuple[int, ...] = PORTS
 ) -> OnvifCamera | None:
-    """Asks the host of *url*, with its credentials, for make, model and streams.
+    """Queries the host of *url*, with its credentials, for its make, model and streams.
 
-    None where no port of *ports* speaks ONVIF. Blocks up to *timeout* seconds for each question.
-    Raises ValueError for a URL that cannot be taken apart.
+    Returns None if none of *ports* serves ONVIF. Each request blocks for up to *timeout* seconds.
+    Raises ValueError for an invalid URL.
     """
     parts = split_url(url)
     host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
@@ -86,8 +86,7 @@ def _look(service: _Service) -> OnvifCamera:
         about = service.ask(_DEVICE, "GetDeviceInformation")
         make, model = _text(about, "Manufacturer"), _text(about, "Model")
         can = service.ask(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
-        # The host that was asked is the one that can be reached; behind a router the camera names
-        # another one.
+        # Keep the queried host: behind NAT, the camera reports an unreachable address.
         media = service.at(_text(can, "XAddr"))
         return OnvifCamera(make, model, tuple(_streams(media)))
     except (
@@ -157,8 +156,7 @@ class _Service:
     def ask(
         self, namespace: str, question: str, arguments: str = "", *, login: bool = True
     ) -> ElementTree.Element:
-        """Returns the answer's envelope. Raises httpx.HTTPError, also for a fault, and
-        ParseError."""
+        """Returns the response envelope. Raises ParseError, or httpx.HTTPError for any fault."""
         header = self._header() if login and self._user else ""
         body = (
             '<?xml version="1.0" encoding="utf-8"?>'

@@ -73,7 +73,7 @@ class ParameterSets:
                 self.version += not picture_set
 
     def before(self, key_frame: memoryview) -> bytes:
-        """Returns *key_frame* behind the sets, so that it can be decoded by itself."""
+        """Returns *key_frame* prefixed with the parameter sets, so that it decodes on its own."""
         sets = b"".join(_START + self._sets[key] for key in sorted(self._sets))
         return sets + key_frame
 

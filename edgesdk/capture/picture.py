@@ -38,7 +38,7 @@ __all__ = [
 
 
 SPARE_BYTES = 64
-"""Behind the last row: room for a vector that FFmpeg's conversion stores beyond it."""
+"""Padding after the last row, because FFmpeg's vectorized conversion writes past it."""
 
 # AVColorSpace -> ours. The 601 of PAL and of NTSC have the same matrix.
 _SPACES = {
@@ -86,7 +86,7 @@ class DecodedPicture:
     height: int
     write: Callable[[NDArray[np.uint8], int], None]
     media_ns: int | None = None
-    """Time within a file, or within video that arrives ahead of its time; else None."""
+    """The media time in a file or in video that arrives faster than real time, or None."""
     taken_ns: int = 0
     """The estimated capture time of a live frame, in nanoseconds of CLOCK_MONOTONIC."""
     colour_space: ColourSpace = ColourSpace.UNKNOWN
@@ -95,7 +95,7 @@ class DecodedPicture:
     frame_rate: float = 0.0
     qp: int = -1
     recorded: Any = None
-    """Where its camera's recorder put it; None if nothing is recorded."""
+    """The frame's location in the recording, or None if it is not recorded."""
 
 
 class Silent(CaptureError):
@@ -103,7 +103,7 @@ class Silent(CaptureError):
 
 
 class CameraRefusal(CaptureError):
-    """Reports a camera that answers but refuses the stream; *status* is its number, as HTTP's."""
+    """The camera responded but refused the stream. *status* is the HTTP or RTSP status code."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)

@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 
 __all__ = ["FRAMES_FILE", "FRAME_ROW", "FramePlace", "Recorder", "hour_folder", "video_name"]
 
-_ROW = struct.Struct("<HHQQQqqqd?")  # a FRAME_ROW behind file_ms, made in a tenth of the time
+_ROW = struct.Struct("<HHQQQqqqd?")  # a FRAME_ROW after file_ms; ten times faster to pack
 
 FILE_SECONDS = 20.0
 _STEP_MAX_US = 2_000_000
 _MICROSECONDS = Fraction(1, 1_000_000)
 _MAX_PIXELS = 1 << 26
-# One fragment a frame, written at once, behind a header that needs none.
+# One fragment per frame, flushed immediately, after a header that does not depend on the frames.
 _MP4 = {
     "movflags": "frag_every_frame+empty_moov+default_base_moof+delay_moov",
     "flush_packets": "1",
@@ -73,17 +73,18 @@ class _Chunks(list[bytes]):
 def _microseconds(units: int | None, base: Fraction | None) -> int | None:
     if units is None or not base:
         return None
-    # In integers: a product of fractions takes longer than all else that is done for a packet.
+    # Use integers: multiplying Fractions would dominate the per-packet cost.
     return (2 * units * base.numerator * 1_000_000 + base.denominator) // (2 * base.denominator)
 
 
 class Recorder:
-    """Records the packets of one camera, and where each of its frames is. Not thread-safe.
+    """Records one camera's packets and indexes its frames. Not thread-safe.
 
-    *folder* is the camera's; *incarnations_before* is added to the ring's epochs, as in results.
-    Only :meth:`close` waits for the disk. A disk that fails, or hangs until the queue is full, ends
-    the file; :attr:`error` says why and :attr:`lost` counts the frames, until a key frame begins
-    another file. *wait*, for sources that can wait, is called with seconds while the queue is full.
+    *folder* is the camera's directory. *incarnations_before* is added to the ring's epochs, as in
+    results. Only :meth:`close` waits for the disk. If the disk fails, or hangs until the queue is
+    full, the current file ends: :attr:`error` gives the reason, and :attr:`lost` counts the frames
+    until a keyframe starts a new file. For sources that can wait, *wait* is called with a number of
+    seconds while the queue is full.
     """
 
     def __init__(
@@ -130,10 +131,11 @@ class Recorder:
         return self._writer.error or self._error
 
     def place(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
-        """Notes a :class:`FramePlace` in *packet*, which its decoded frame inherits (``opaque``).
+        """Stores a :class:`FramePlace` in *packet*, which its decoded frame inherits (``opaque``).
 
-        Call it before the packet is decoded, and :meth:`write` after. *stream* is the one that it
-        came from; for an image that came alone, its codec, width and height."""
+        Call it before decoding the packet, and :meth:`write` afterwards. *stream* is the packet's
+        stream, or the codec, width and height of a standalone image.
+        """
         while self._wait is not None and self._writer.full:
             self._wait(0.01)
         now = time.time_ns()
@@ -179,8 +181,10 @@ class Recorder:
             self._muxed = 1
 
     def write_picture(self, data: bytes, codec: str, size: tuple[int, int]) -> FramePlace:
-        """Appends one image that is whole in itself, such as a JPEG, of *size* (width, height);
-        returns where it is, for :meth:`note`."""
+        """Appends a standalone image, such as a JPEG, of *size* (width, height).
+
+        Returns its location, for :meth:`note`.
+        """
         import av
 
         packet = av.Packet(data)
@@ -191,7 +195,7 @@ class Recorder:
         return place
 
     def taken_ns(self, place: FramePlace) -> int:
-        """Returns when the frame at *place* came: UTC."""
+        """Returns the UTC arrival time of the frame at *place*."""
         return time.time_ns() if place.file is None else place.file.began_ns + place.file_us * 1000
 
     def note(
@@ -202,8 +206,10 @@ class Recorder:
         properties: FrameProperties,
         origin_ns: int,
     ) -> None:
-        """Appends the row of a frame that was committed to the ring; *place* is its packet's
-        ``opaque``, *origin_ns* as FrameInfo has it. Never raises."""
+        """Appends the index row of a frame that was committed to the ring. Never raises.
+
+        *place* is its packet's ``opaque``, and *origin_ns* is as in FrameInfo.
+        """
         if place is None or place.file is None:
             return
         row = _ROW.pack(
@@ -227,7 +233,7 @@ class Recorder:
         self._writer.close(timeout)
 
     def _follow(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
-        """Ends the file where *packet* is of another connection, or of another sequence."""
+        """Ends the file if *packet* belongs to a new connection or sequence."""
         if stream is not self._source and (not isinstance(stream, tuple) or stream != self._source):
             self._end_file()
             self._source, self._sets = stream, None
@@ -269,7 +275,7 @@ class Recorder:
                 return
             stream, self._version = template, self._sets.version
         if 0 <= self._newest_ns - now_ns < 1_000_000_000:
-            now_ns = self._newest_ns + 1_000_000  # it came early: behind those before all the same
+            now_ns = self._newest_ns + 1_000_000  # keep the times increasing
         file = VideoFile(hour_folder(self._folder, now_ns), now_ns // 1_000_000 % HOUR_MS, now_ns)
         self._file, self._newest_ns, self._last_us, self._first = file, now_ns, -1, True
         try:

@@ -33,7 +33,7 @@ FRAME_ROW = np.dtype(
         ("key", "?"),  # whether it can be decoded without those before it
     ]
 )
-"""A row of a ``frames`` file: where a frame is, and the numbers and times that it had live."""
+"""A row of a ``frames`` index: a frame's location, and its original numbers and times."""
 
 HOUR_MS = 3_600_000
 _VIDEO_NAME = re.compile(r"([0-5][0-9])-([0-5][0-9])\.([0-9]{3})\.mp4")

@@ -37,7 +37,8 @@ VIDEO_FOLDER = "video"
 def read_selection(source: Source) -> NDArray[np.void]:
     """Returns the rows (:data:`SELECTED_ROW`) that a ``recording:`` source plays, in order.
 
-    Raises CaptureError where the file that lists them is missing or is none."""
+    Raises CaptureError if the selection file is missing or invalid.
+    """
     try:
         if not Path(source.location).stat().st_size:
             return np.zeros(0, SELECTED_ROW)

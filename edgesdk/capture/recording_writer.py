@@ -33,8 +33,9 @@ _FILE_MS = struct.Struct("<I")
 
 @dataclass(eq=False, slots=True)
 class VideoFile:
-    """Names a video file. The writer moves *file_ms* on where the name is taken, and sets *failed*
-    once nothing more can be appended."""
+    """Identifies a video file. The writer increments *file_ms* if the name is taken, and sets
+    *failed* once nothing more can be appended.
+    """
 
     hour: Path
     file_ms: int
@@ -159,7 +160,7 @@ class RecordingWriter:
         self._error = None
 
     def _create(self, file: VideoFile) -> None:
-        """Opens *file* under a free name: a clock that was set back comes to those of before."""
+        """Opens *file* under an unused name. Names can collide after the clock is set back."""
         file.hour.parents[1].mkdir(parents=True, exist_ok=True, mode=0o700)
         file.hour.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._tag = video_tag(file.file_ms).encode()
@@ -193,6 +194,6 @@ def _append_row(hour: Path, row: bytes) -> None:
         hour.mkdir(parents=True, exist_ok=True, mode=0o700)
     with locked_folder(hour), open(os.path.join(hour, FRAMES_FILE), "ab", buffering=0) as index:
         half = index.tell() % FRAME_ROW.itemsize
-        if half:  # of a disk that was full, or lost its power
+        if half:  # a partial write from a full disk or a power failure
             index.truncate(index.tell() - half)
         index.write(row)

@@ -47,10 +47,10 @@ from edgesdk.redaction import split_url
 CONFIG_BYTES_MAX = 1 << 20
 SECOND = 1_000_000_000
 _PR_SET_PDEATHSIG = 1
-# A connection that lasted so long was a good one.
+# A connection that lasts this long counts as stable.
 STABLE_SECONDS = 5.0
-# One that was shorter, and gave frames all the same: a server that plays short files, or a camera
-# at the edge of its radio. It is worth trying often, and not in a loop.
+# The maximum reconnect delay after a shorter connection that still delivered frames, as with a
+# server that plays short files or a camera with a weak signal.
 WORKED_WAIT_MAX = 1.0
 # Many cameras lock an address out that gave a wrong password some times.
 WRONG_LOGIN_FIRST, WRONG_LOGIN_MAX = 10.0, 300.0
@@ -295,8 +295,7 @@ class Publisher:
         self._writer = None
 
     def abandon(self) -> None:
-        """Removes the ring, as when the agent is gone; not that of a file which the next worker
-        has to go on with."""
+        """Removes the ring, as when the agent has exited, unless the next worker resumes a file."""
         if self.recorder is not None:
             self.recorder.close(STOP_GRACE / 2)
         if self._writer is not None:

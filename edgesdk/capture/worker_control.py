@@ -70,7 +70,7 @@ class WorkerControl(threading.Thread):
             self.set(codec=found[0], damaged=found[1])
 
     def progress(self) -> None:
-        """Notes that a connection was begun, or that a frame came."""
+        """Records progress: a connection attempt started or a frame arrived."""
         self._progress_ns = time.monotonic_ns()
 
     def stalled(self) -> None:

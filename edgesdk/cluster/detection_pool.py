@@ -29,10 +29,11 @@ _Wanted = Annotated[list[_Digest], Meta(max_length=_WANTED)]
 
 
 class DetectionPool:
-    """Knows the nodes that detect for other programs together. Thread-safe.
+    """Tracks the nodes that form a detector pool for NVRs. Thread-safe.
 
-    peers: those of the cluster, by number. ask: sends one a request. supply: begins to load models,
-    by their digests, that a peer has.
+    peers: the cluster's peers by number.
+    ask: sends a request to a peer.
+    supply: starts loading models from a peer, given their digests.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class DetectionPool:
     def _ask_box(self, models: Sequence[str], peer: Peer) -> BoxView:
         try:
             answer = self._ask(peer, "box", models)
-            # Hosts may have the same name, members do not.
+            # Host names can collide, but node ids are unique.
             return replace(convert(answer, BoxView), name=peer.node_id)
         except (EdgeError, ValidationError) as error:
             return BoxView(name=peer.node_id, away=str(error))

@@ -196,7 +196,7 @@ class _Session:
         from zeroconf import IPVersion, ServiceBrowser, Zeroconf
 
         self._owner = owner
-        # It logs tracebacks of sockets whose address has gone; that is followed here.
+        # It logs tracebacks for sockets whose address disappeared, which this module handles.
         logging.getLogger("zeroconf").setLevel(logging.CRITICAL)
         self._pending: dict[str, bool] = {}  # names being resolved -> whether they changed since
         self._zeroconf = Zeroconf(interfaces=list(addresses), ip_version=IPVersion.V4Only)
@@ -314,8 +314,8 @@ def local_networks() -> dict[Network, int]:
 def addresses_to_use(listen: str, networks: Iterable[Network]) -> tuple[str, ...]:
     """Returns the addresses to announce and to listen on, for a node that listens at *listen*.
 
-    For 0.0.0.0 all but loopback, or loopback if there is nothing else; otherwise *listen* itself,
-    while the machine has it. Sorted.
+    For 0.0.0.0 these are all non-loopback addresses, or loopback if there are none. Otherwise it is
+    *listen* itself, as long as the machine has that address. The result is sorted.
     """
     found = {str(network.ip): network for network in networks}
     if listen != "0.0.0.0":  # noqa: S104

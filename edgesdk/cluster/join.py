@@ -91,9 +91,9 @@ class JoinToken(NamedTuple):
 
 
 class Invitations:
-    """Remembers secrets that were given out: each is taken once, within ten minutes.
+    """The issued secrets, each valid once and for ten minutes.
 
-    Time is an argument, in seconds of a clock that only goes forwards. Not thread-safe.
+    Time is passed in, as seconds of a monotonic clock. Not thread-safe.
     """
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ _BAN_NS = 30 * _SECOND
 _LONGEST_BAN_NS = 600 * _SECOND
 _LOG_NS = 30 * _SECOND
 _KEPT = 1024
-# Each question costs this node an answer, from the budget of messages that its own groups need.
+# Each request costs a reply from the control traffic budget that this node's own groups need.
 _MESSAGES_A_SECOND, _AT_ONCE = 200, 100
 _KINDS = 8
 _FLOOD = 100

@@ -69,7 +69,7 @@ class ModelPlacer:
             self.look_again()
 
     def look_again(self) -> None:
-        """Reads the model files again soon, since some have come. Any thread."""
+        """Schedules a rescan of the model files after some were added. Thread-safe."""
         self._worker.submit(0, self._refresh_catalogue)
 
     def loading(self) -> list[str]:
@@ -78,10 +78,10 @@ class ModelPlacer:
         return sorted(self._cards[key].name for key in models if key in self._cards)
 
     def hold(self, card: ModelCard) -> None:
-        """Loads *card* soon, whose files are here, unless it is loaded. Any thread.
+        """Schedules loading *card*, whose files are local, unless it is loaded. Thread-safe.
 
-        Raises UsageError where this node holds as many models as it may, BackendError where its
-        emulated accelerator knows nothing of this one.
+        Raises UsageError if all model slots are in use, and BackendError if the emulated
+        accelerator does not support the model.
         """
         self._node.model_manager.load_soon(card, self._after_load)
 
@@ -136,7 +136,7 @@ class ModelPlacer:
     def _evict(self, key: int) -> None:
         for digest, model in self._node.model_manager.models.items():
             if model_key(digest) == key:
-                # The balancer asks only where others hold it: this node's own work goes there.
+                # The balancer evicts only models that peers hold, so local work can be offloaded.
                 gone = self._node.model_manager.unload(digest, force=True)
                 how = "unloaded" if gone else "in use and stays loaded"
                 log.info("%s is %s", model.card.name, how)

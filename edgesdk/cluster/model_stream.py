@@ -1,7 +1,7 @@
-"""Turns a model into one stream of bytes, and back: what nodes send each other of a model.
+"""Serializes a model to a byte stream for transfer between nodes, and deserializes it.
 
-A stream is a header with the model's card and the paths and sizes of its files, then the files one
-after the other. The call ``model`` returns a piece of it from an offset on.
+The stream starts with a header that contains the model card and the paths and sizes of its files,
+followed by the file contents. The ``model`` call returns a chunk of it from a given offset.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _MAX_CARD_BYTES = 256 << 10
 _MAX_HEADER_BYTES = 320 << 10
 _MAX_FILES = 64
 
-# Kinds that hold no code: .pt, .pkl and the like run some when they are opened; .npy may.
+# File types without executable code. Opening .pt, .pkl and similar files runs code, and .npy may.
 _MODEL_SUFFIXES = {".tflite", ".onnx", ".xml", ".bin", ".pb"}
 _TEXT_SUFFIXES = {".txt", ".names", ".labels", ".csv", ".json", ""}
 
@@ -41,7 +41,7 @@ encoded = msgspec.msgpack.Encoder().encode
 
 
 class OfferedModel(msgspec.Struct, frozen=True, array_like=True):
-    """Names a model that a node gives: the first 8 bytes of its card's digest, and its name."""
+    """A model that a node offers: the first 8 bytes of its card's digest, and its name."""
 
     key: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
     name: Annotated[str, msgspec.Meta(max_length=128)]
@@ -53,7 +53,7 @@ class _FileEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Header(msgspec.Struct, frozen=True, array_like=True):
-    """Begins a stream, after its own length in four bytes."""
+    """The header of a stream, preceded by its four-byte length."""
 
     form: Literal["toml", "json"]
     card: Annotated[bytes, msgspec.Meta(max_length=_MAX_CARD_BYTES)]
@@ -69,9 +69,9 @@ class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ModelChunk(msgspec.Struct, frozen=True, array_like=True):
-    """Answers with *data* at *offset* of a stream of *size* bytes; without data: ask again later.
+    """A chunk of *data* at *offset* in a stream of *size* bytes. No data means retry later.
 
-    A node whose stream is another than the one that was asked for starts at its beginning.
+    If the node's stream differs from the requested one, it responds from the start.
     """
 
     stream: _StreamId
@@ -146,14 +146,16 @@ def unpacked(stream: Path, folder: Path, reference: str) -> ModelCard:
             card = load_card(_unpack(file, folder))
         came = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
         if came != {card.path.name, *files_of(card)}:
-            raise DigestMismatch(f"{card.name}: files that its card does not name, or missing ones")
+            raise DigestMismatch(
+                f"{card.name}: the files do not match those listed in its model card"
+            )
         if not card.digest.startswith(reference):
             raise DigestMismatch(f"{card.name} has the digest {card.digest}, not {reference}")
         for variant in card.variants:
             if card.is_present(variant):
                 card.check_file(variant)
         return card
-    except EdgeError as error:  # whatever is wrong with it, the sender made it so
+    except EdgeError as error:  # any error here is caused by the sender's data
         raise DigestMismatch(str(error)) from None
 
 
@@ -190,18 +192,18 @@ def files_of(card: ModelCard) -> list[str]:
 
 
 def _check_path(path: str) -> None:
-    """Raises ModelError for a path that leaves the folder, and for kinds of files with code."""
+    """Raises ModelError for a path outside the directory or a file type that can hold code."""
     problem = path_problem(path)
     if not problem and PurePosixPath(path).suffix.lower() not in _MODEL_SUFFIXES | _TEXT_SUFFIXES:
-        problem = f"{path!r}: nodes do not send files of this kind to each other"
+        problem = f"{path!r}: this file type cannot be transferred between nodes"
     if problem:
         raise WireError(problem)
 
 
 def decoded(body: Any, kind: type[_Message]) -> _Message:
     if not isinstance(body, bytes):
-        raise WireError(f"expected bytes about models, not {type(body).__name__}")
+        raise WireError(f"expected a model message as bytes, got {type(body).__name__}")
     try:
         return msgspec.msgpack.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise WireError(f"malformed message about models: {error}") from None
+        raise WireError(f"malformed model message: {error}") from None

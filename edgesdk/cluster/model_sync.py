@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _MAX_MODELS = 1024
-_SPARE_BYTES = 64 << 20  # of the disk, which a transfer leaves free
+_SPARE_BYTES = 64 << 20  # disk space that a transfer leaves free
 _PIECES_A_SECOND = 8.0
 
 _ASK_S = 5.0
@@ -174,9 +174,9 @@ class ModelSync:
         self._late_ns = self._granted_ns = -_AT_LEAST_NS
 
     def poll(self, seen: Mapping[int, PeerRecord], here: Sequence[int], now_ns: int) -> None:
-        """Starts to fetch a model that a peer misses, if there is one. Cheap; never blocks.
+        """Starts fetching a model with unmet demand on a peer, if any. Cheap; never blocks.
 
-        seen: the balancer's peers. here: the keys of models that this node has or could load.
+        *seen* holds the balancer's peers, and *here* the keys of the loaded or loadable models.
         """
         if now_ns < self._look_ns or self._fetching.locked():
             return
@@ -192,9 +192,9 @@ class ModelSync:
     def supply(
         self, digests: Sequence[str], holder: Addressee, hold: Callable[[ModelCard], object]
     ) -> None:
-        """Gives *hold* each card of *digests*, fetched from *holder* if it is not here.
+        """Calls *hold* with each card in *digests*, fetching missing ones from *holder*.
 
-        Never blocks. A model that cannot be held is tried again after a minute.
+        Never blocks. A model that fails to load is retried after a minute.
         """
         for digest in filter(self._is_due, digests):
             work = partial(self._supply, digest, holder, hold)
@@ -228,11 +228,11 @@ class ModelSync:
     ) -> ModelCard:
         """Fetches the model whose card's digest begins with *reference*, 16 to 64 hex digits.
 
-        Blocks, pauses for live work included. *holders* are asked in turn. Returns the registry's
-        card, its files beside it.
+        Blocks, and pauses for live work. *holders* are tried in order. Returns the registry's card,
+        whose files are next to it.
 
-        Raises ModelNotFound if no holder gives it, ModelError if there is no room or another model
-        here has its name, Cancelled if *cancel* was set.
+        Raises ModelNotFound if no holder provides it, ModelError if the disk is full or a different
+        local model has its name, and Cancelled if *cancel* was set.
         """
         reference = reference.removeprefix("sha256:").lower()
         told: list[str] = []

@@ -341,7 +341,7 @@ def write_whole(path: Path, data: bytes, *, mode: int = 0o600, replace: bool = F
     Without *replace* an existing file is never overwritten, also if two processes write at once.
     Raises BundleError.
     """
-    if not path.parent.is_dir():  # no key goes into a folder whose name was mistyped
+    if not path.parent.is_dir():  # do not write a key to a mistyped directory
         raise BundleError(f"{path}: cannot be written: directory {path.parent} does not exist")
     try:
         write_atomically(path, data, mode=mode, durable=True, replace=replace)

@@ -49,7 +49,7 @@ _MAX_REGISTRY_BYTES = 16 << 20
 _MAX_DAYS = 3650
 _CA_DAYS = 20 * 365
 _EARLY = timedelta(days=1)
-"""Certificates are valid from a day before their issue: clocks without a battery lag behind."""
+"""Certificates are backdated by a day, because clocks without a battery lag behind."""
 
 
 class CertificateEntry(msgspec.Struct, kw_only=True):
@@ -223,7 +223,7 @@ class Authority:
 
     @contextlib.contextmanager
     def _new_member(self, name: str, role: Role) -> Iterator[MemberEntry]:
-        """Gives a member's entry, which goes again if the block fails."""
+        """Provides a new member entry, which is removed if the block fails."""
         number = self.registry.next_number
         if number > 0xFFFFFFFF:
             raise BundleError("all node numbers are used: create a new cluster")
@@ -246,7 +246,7 @@ class Authority:
         *,
         revoking: Sequence[CertificateEntry] = (),
     ) -> IssuedBundle:
-        """Writes a bundle; once it is there, those of *revoking* end."""
+        """Writes a bundle, and then revokes the certificates in *revoking*."""
         if not 1 <= days <= _MAX_DAYS:
             raise UsageError(f"--days {days}: expected 1 to {_MAX_DAYS}")
         key = make_key()
@@ -287,7 +287,7 @@ class Authority:
         # A call that was cut off may have signed a list that cluster.json does not know of.
         signed = max(self.registry.list_number, revocation_number(self._revoked))
         self.registry.list_number = signed + 1
-        # An expired certificate needs no revocation, but for clocks that are off: a year of grace.
+        # Expired certificates stay on the list for a year, for nodes with a wrong clock.
         kept = now - timedelta(days=365)
         serials = {
             int(certificate.serial, 16): certificate.revoked
@@ -370,7 +370,7 @@ def _encode(registry: Registry) -> bytes:
 
 
 def default_folder() -> Path:
-    """Returns the operator's folder if no option names it: ``EDGESDK_CLUSTER``, or here."""
+    """Returns the default cluster directory: ``EDGESDK_CLUSTER``, or the working directory."""
     return Path(os.environ.get("EDGESDK_CLUSTER") or ".")
 
 

@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 
 
 class Priority(IntEnum):
-    """Orders the work of a :class:`PriorityWorker`; of equals, the older goes first."""
+    """The priority of work in a :class:`PriorityWorker`. Equal priorities run oldest first."""
 
     SEND = 0  # a peer has reserved time for it
     DETACH = 1  # a slot of the ring is held until then

@@ -57,12 +57,12 @@ class GroupCounts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a peer as one member sees it.
+    """A peer as seen by one node.
 
-    *watched*: it is in this member's view. *suspect*: it has been silent. *round_trip_ms* is that
-    of offers, *wire_ms* the time that a group and its answer spend on the way; None before the
-    first. *sent* and *failed* count groups sent to it, *misbehaved* its offences (unreadable or far
-    too many messages); *left_out*: it is banned for a while because of them.
+    *watched*: it is in this node's view. *suspect*: it has been silent. *round_trip_ms* is measured
+    on offers, and *wire_ms* is the transfer time of a group and its response; both are None until
+    measured. *sent* and *failed* count the groups sent to it. *misbehaved* counts its offences
+    (malformed messages or floods), and *left_out* is true while it is banned for them.
     """
 
     node: str
@@ -130,13 +130,12 @@ class LoadStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes one member of a cluster, as it sees itself and its peers.
+    """The status of one node and its view of its peers.
 
-    *residents*: names of the loaded models; *loading*: of those being loaded; *operators*: of
-    users' operators that can be run for any member that has the same. *programs*: its owner lets
-    the cluster's operators bring programs. *control_bytes* counts
-    messages both ways since the start, with the overhead of the protocols below. *goodput* is
-    ok / (passed - open); None where nothing has ended.
+    *residents* and *loading* name the loaded and loading models. *operators* names the custom
+    operators that it can run for nodes with the same operator. *programs* is true if administrators
+    may deploy programs to it. *control_bytes* counts messages in both directions since the start,
+    including protocol overhead. *goodput* is ok / (passed - open), or None if no frame has ended.
     """
 
     schema: Literal[1] = 1
@@ -166,7 +165,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SilentMember(msgspec.Struct, frozen=True, kw_only=True):
-    """Names a member that others know of but that did not answer, and why."""
+    """A node that is known to others but did not respond, and the reason."""
 
     node: str
     number: Count
@@ -230,10 +229,10 @@ def goodput(streams: Iterable[StreamStatus]) -> float | None:
 
 
 class StatusCollector:
-    """Collects the status of all members, which it finds by asking members.
+    """Collects the status of all nodes, which it discovers by querying their peers.
 
-    ask: see :data:`AskMember`. cluster: the fingerprint. start: addresses to begin with. It
-    remembers members that stop answering. Not thread-safe.
+    For *ask*, see :data:`AskMember`. *cluster* is the fingerprint, and *start* lists the initial
+    addresses. Nodes that stop responding are remembered. Not thread-safe.
     """
 
     def __init__(self, ask: AskMember, cluster: str, start: Sequence[Address]) -> None:
@@ -248,7 +247,7 @@ class StatusCollector:
         members: dict[int, MemberStatus] = {}
         silent: dict[int, SilentMember] = {}
         errors: list[EdgeError] = []
-        # Those known by name first: an address may be both, and silence needs a name.
+        # Named nodes go first: an address may be in both sets, and reporting silence needs a name.
         named = {address: (node, number) for number, (node, address) in self._known.items()}
         asking = dict.fromkeys(self._start, ("", 0)) | named
         asked: set[Address] = set()

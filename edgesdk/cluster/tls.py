@@ -45,9 +45,9 @@ class TlsContexts:
 
 
 def server_context(credentials: Credentials) -> ssl.SSLContext:
-    """Makes the accepting side's context: shows its own certificate, lets members in only.
+    """Creates the server context, which requires a client certificate of this cluster.
 
-    It holds the revocation list of this moment: make a new one when a newer list arrives.
+    It includes the current revocation list, so create a new context when a newer list arrives.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # every connection is checked afresh
@@ -187,7 +187,7 @@ def show_certificate(context: ssl.SSLContext, credentials: Credentials) -> None:
 
 @contextlib.contextmanager
 def _in_memory(data: bytes) -> Iterator[str]:
-    """Gives bytes a file's path, for functions that take nothing else, without touching a disk."""
+    """Exposes bytes under a file path without using the disk, for APIs that require a path."""
     descriptor = os.memfd_create("edgesdk", os.MFD_CLOEXEC)
     try:
         os.write(descriptor, data)

@@ -41,15 +41,15 @@ MAX_MESSAGE = 4096
 _MAX_HELLO = 1024
 _BUFFER = 1 << 16
 _RECORD = 16384  # bytes of a TLS record at most
-# Of Linux' struct tcp_info: bytes received; segments out and in; bytes sent. A segment has 52 bytes
-# of headers: IPv4, and TCP with timestamps.
+# Fields of Linux's struct tcp_info: bytes received, segments out and in, bytes sent. A segment has
+# 52 bytes of headers (IPv4, and TCP with timestamps).
 _TCP_INFO = struct.Struct("=128x Q II 56x Q")
 _SEGMENT_BYTES = 52
 _LENGTH = struct.Struct("!H")
 _LENGTHS = struct.Struct("!II")
 _FIXED = struct.Struct(f"!Q{TOKEN_BYTES}s")
 NO_TOKEN = bytes(TOKEN_BYTES)
-"""Of requests, which need none."""
+"""Used by requests, which need no token."""
 # Smaller calls are sent in one write, because copying costs less than another TLS record.
 _JOINED_BYTES = 1 << 16
 
@@ -119,10 +119,11 @@ def explained(address: Address) -> Iterator[None]:
 
 
 class SecureConnection:
-    """Reads and writes a connection with an authenticated member of the cluster.
+    """A TLS connection to an authenticated node of the cluster.
 
-    One thread at a time uses it (OpenSSL breaks otherwise); any may :meth:`abort` it. Deadlines are
-    instants of ``time.monotonic()``. Reading and writing raise OSError, TimeoutError among them.
+    Use it from one thread at a time, as OpenSSL requires. Any thread may call :meth:`abort`.
+    Deadlines are ``time.monotonic()`` values. Reads and writes raise OSError, including
+    TimeoutError.
     """
 
     __slots__ = ("address", "certificate", "hello", "sock", "subject", "used")
@@ -205,7 +206,7 @@ class SecureConnection:
     def accept(
         cls, contexts: TlsContexts, sock: ssl.SSLSocket, address: Address, hello: Hello
     ) -> SecureConnection:
-        """Does the server's part, in 3 seconds at most; closes *sock* if it comes to nothing.
+        """Performs the server handshake within 3 seconds, and closes *sock* on failure.
 
         *address* is where the client connects from. Raises PeerError, which names the cause.
         """
@@ -224,7 +225,7 @@ class SecureConnection:
                 raise
 
     def read(self, count: int, deadline: float) -> bytes:
-        """Reads exactly *count* bytes; memory grows as they come, whatever was announced."""
+        """Reads exactly *count* bytes, allocating memory only as they arrive."""
         pieces = []
         while count:
             self._allow(deadline)
@@ -377,7 +378,7 @@ class MessageLink:
         except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
             return False
         except OSError:
-            pass  # the loop hears of it by reading
+            pass  # the loop detects the error on its next read
         self._kept = b""
         return True
 
@@ -397,8 +398,11 @@ class MessageLink:
         self._received = data[at:]
 
     def counts(self) -> dict[str, int]:
-        """Returns messages since the start, those that were lost, and the bytes on the wire, with
-        all headers, acknowledgements and the handshake; no bytes once it is closed."""
+        """Returns cumulative counts of messages, lost messages and wire bytes.
+
+        The bytes include headers, acknowledgements and the handshake, and are unavailable after
+        close.
+        """
         try:
             info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             whole = info.ljust(_TCP_INFO.size, b"\0")  # older kernels return fewer fields

@@ -33,7 +33,7 @@ _HURRY_NS = 2 * _SECOND
 _HINT_NS = 15 * 60 * _SECOND
 _MAX_HINTS = 1024
 
-# Of no use to try again soon: nothing changes until a person does something.
+# Causes that need an administrator's action, so retrying soon is pointless.
 _HOPELESS: frozenset[Cause] = frozenset({"another cluster", "removed", "expired", "protocol"})
 _HOPELESS_NS = 30 * _SECOND
 
@@ -79,13 +79,13 @@ class Dialer:
         self._post, self._opened = post, opened
         self._connected, self._failed = connected, failed
         self.own = {own}
-        """This node's own addresses, as far as it has met itself there."""
+        """This node's own addresses, learnt by connecting to itself."""
         self.schedule = DialSchedule(random.Random())  # noqa: S311  # jitter
         self._dialling: Counter[Address] = Counter()
         self._failures: dict[Address, DialFailure] = {}
 
     def dial_due(self, now: int, met: Container[Address]) -> None:
-        """Dials the addresses that are due, but those that are *met*."""
+        """Dials the addresses that are due, except those that are *met*."""
         for address in self.schedule.due(now):
             if address not in met and not self.is_busy(address):
                 self.dial(address)

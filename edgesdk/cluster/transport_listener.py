@@ -68,7 +68,7 @@ class Listener:
         # A persistent client must not fill the log.
         self._words = TokenBucket(0.1, 20, now)
         self.counts: Counter[str] = Counter()
-        """Connections that came to nothing: ``limited``, ``crowded``, ``refused_CAUSE``."""
+        """Rejected connections: ``limited``, ``crowded``, ``refused_CAUSE``."""
         family = socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
         try:
             self._socket = socket.create_server(listen, family=family, backlog=_BACKLOG)

@@ -140,8 +140,9 @@ def cost_of_sizes(problem: Problem, factors: Sequence[float], clock: Clock) -> l
 def cost_of_goodputs(problem: Problem, goodputs: Sequence[float], clock: Clock) -> list[CostPoint]:
     """Computes the cheapest fleet that serves this share of the streams.
 
-    Every stream counts alike, whatever its frame rate: by frames, the slowest programs would be
-    left out whole. Those go first that cost most on the machine that is cheapest for them.
+    Streams count equally regardless of frame rate, because counting frames would exclude the
+    slowest programs entirely. The most expensive streams, each priced on its cheapest machine, are
+    excluded first.
     """
     dear = sorted(problem.classes, key=lambda c: _usd_of_one(problem, c), reverse=True)
     found = []
@@ -177,10 +178,10 @@ def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
 def orderly(
     answers: Sequence[CostPoint], *, hardest: Callable[[float, float], float] = max
 ) -> list[CostPoint]:
-    """Returns *answers* of which none costs more than a harder one: that one's plan would do as
-    well.
+    """Returns *answers* adjusted so that none costs more than a harder case, whose plan also works.
 
-    Plans are near the cheapest, and not always equally near. hardest: of two values of x.
+    This is needed because plans are near-optimal to varying degrees. *hardest* picks the harder of
+    two values of x.
     """
     found: dict[float, CostPoint] = {}
     best: CostPoint | None = None

@@ -218,10 +218,10 @@ def published_fit(
 
 
 def interpolate(low: tuple[int, Needs], high: tuple[int, Needs], pixels: int) -> Needs:
-    """Returns the needs at *pixels* a frame, on the line through two measured resolutions.
+    """Returns the requirements at *pixels* per frame, linearly from two measured resolutions.
 
-    Decoding and resizing grow with the pixels, inference does not: needs are affine in them.
-    Beyond the measured ones the line goes on, but never below zero.
+    Decoding and resizing scale with the pixel count and inference does not, so requirements are
+    affine in it. Extrapolated values are never negative.
     """
     (few, at_few), (many, at_many) = low, high
     share = (pixels - few) / (many - few)

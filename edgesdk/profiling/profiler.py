@@ -1,4 +1,4 @@
-"""Runs applications on more and more cameras, at several rates, and keeps what they needed."""
+"""Runs applications with increasing camera counts at several rates, and records resource use."""
 
 from __future__ import annotations
 
@@ -39,17 +39,19 @@ _START = (
 _WARM_SECONDS = 2
 _LEAST_FRAMES = 50
 _MOST_TIMES = 3
-_METHOD = 3  # raise it when a run measures differently: cached ones are then no answer
+_METHOD = 3  # increment when the measurement method changes, to invalidate the cache
 
 
 @dataclass(frozen=True)
 class Profiler:
-    """Runs *apps* (addresses) on *cameras* (URI by name) and measures what they use.
+    """Runs *apps* (addresses) on *cameras* (URI by name) and measures their resource use.
 
-    fps: the desired rates; the last one is that at which cameras are added. seconds: of each run,
-    after a warm-up. most: cameras at once, at most. config: a node.toml whose ``[node]`` and
-    ``[emulated]`` count. cache: where profiles are kept; None measures anew and keeps nothing.
-    told: what goes on, for people.
+    fps: the target frame rates. Cameras are added at the last one.
+    seconds: the length of each run, after a warm-up.
+    most: the maximum number of concurrent cameras.
+    config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
+    cache: the directory for cached profiles, or None to disable caching.
+    told: receives progress messages.
     """
 
     apps: Sequence[str]
@@ -67,7 +69,7 @@ class Profiler:
         ..."""
         began = time.monotonic()
         if not self.fps:
-            raise UsageError("no rate: give the desired one, such as --fps 10")
+            raise UsageError("no frame rate given: specify the target rate, such as --fps 10")
         config = Config() if self.config is None else load_config(self.config)
         operators, shared = self._operators()
         device = f"{processor()} x{cores()}"
@@ -107,7 +109,7 @@ class Profiler:
     def _by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
         """Groups the cameras by frame size, and measures their rates, after reading some frames of
         each."""
-        self.told("looking at the cameras")
+        self.told("probing the cameras")
         found: dict[tuple[int, int], tuple[list[str], float]] = {}
         with self._node(dict(self.cameras), min(self.fps)) as lines:
             ready = next(lines)
@@ -212,7 +214,7 @@ def _lines(process: subprocess.Popen[bytes], words: IO[bytes]) -> Iterator[Ready
     code = process.wait(5)
     words.seek(max(0, words.tell() - 2048))
     last = words.read(2048).decode(errors="replace").strip().splitlines()[-1:]
-    raise EdgeError(redact(f"the test run's process ended with code {code}: {''.join(last)}"))
+    raise EdgeError(redact(f"the test run's process exited with code {code}: {''.join(last)}"))
 
 
 def _summed(seconds: Sequence[Second], streams: int, fps: float, apps: int) -> ResourceUse:

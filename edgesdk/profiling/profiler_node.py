@@ -45,12 +45,15 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True, tag="ready"):
 
 
 class Second(msgspec.Struct, frozen=True, kw_only=True, tag="second"):
-    """Sums since the start, of the agent and its capture workers together.
+    """Cumulative totals for the agent and its capture workers.
 
-    at: CLOCK_MONOTONIC in seconds. cpu: seconds. memory: bytes, libraries that they share once.
-    accelerator: seconds that inferences took. looked_at: by ``application camera``, frames that
-    were analysed or that a gate held; missed: those that were to be analysed and were not.
-    machine: seconds that all processors of the machine worked, for whomever.
+    at: CLOCK_MONOTONIC in seconds.
+    cpu: CPU seconds.
+    memory: bytes, counting shared libraries once.
+    accelerator: seconds spent on inference.
+    looked_at: frames that were analysed or held by a gate, by ``application camera``.
+    missed: frames that should have been analysed but were not.
+    machine: CPU seconds of the whole machine, including other processes.
     """
 
     at: float

@@ -103,11 +103,11 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 class Account(Budget):
     """Keeps a :class:`Budget` of *usd* whose spending is stored in the file *path*.
 
-    Times are of ``time.monotonic``; in the file they are UTC, since it outlives a boot. A clock
-    that was set back in between makes a machine's time short by as much, never negative. Once
-    begun, a file that cannot be written is complained of, and the account goes on in memory.
+    Times are ``time.monotonic`` values, but are stored as UTC because the file outlives a reboot.
+    If the clock was set back in between, a machine's time is reduced by that much, but not below
+    zero. After the start, a write failure is reported and accounting continues in memory.
 
-    :raises UsageError: the budget means nothing, or *path* is no such file.
+    :raises UsageError: the budget is invalid, or *path* is not a spending record.
     """
 
     def __init__(self, path: Path, usd: float, *, billed_s: float = 3600.0) -> None:

@@ -173,7 +173,7 @@ class CloudMachines:
             self._backoff.failed(kind)
             self._why = str(error)
             raise
-        self._next += 1  # where it failed, the next try has the same name and bundle
+        self._next += 1  # after a failure, the retry uses the same name and bundle
         self._started[name] = kind, time.monotonic()
         self._names[str(node.id)] = name
         return name
@@ -296,9 +296,9 @@ def cloud_init(
 def install_script(wheel: Wheel, folder: str) -> str:
     """Returns shell commands that install *wheel* in a new virtual environment at *folder*.
 
-    They end before anything of it runs where its bytes have another SHA-256. Its dependencies are
-    of the versions that the wheel's own constraints state. Images of Debian and Ubuntu have Python
-    without ``venv``, which comes from their own packages.
+    The commands fail before running any of the wheel's code if its SHA-256 differs. Dependencies
+    are pinned by the wheel's own constraints. Debian and Ubuntu images lack ``venv``, so it is
+    installed from their packages.
     """
     return f"""set -e
 python3 -m venv {folder} || {{

@@ -79,7 +79,7 @@ class FleetAssigner:
         for _, id_, host, mine in sorted(changed, key=lambda item: item[:2]):
             before = set(machines[id_].told or ())
             if any(not self._runs_elsewhere(s, id_, machines) for s in before - mine):
-                continue  # its new place has not taken it yet: it goes on here
+                continue  # the new machine has not accepted it yet, so it keeps running here
             if self._tell(host, sorted(mine), mine - before, hosts):
                 machines[id_].told, machines[id_].told_s = tuple(sorted(mine)), now_s
 
@@ -101,7 +101,7 @@ class FleetAssigner:
     def _tell(
         self, host: Host, mine: Sequence[int], new: set[int], hosts: Mapping[str, Host]
     ) -> bool:
-        """Gives *host* the streams *mine*; those that are *new* there with their states."""
+        """Assigns the streams *mine* to *host*, with the state of those that are *new* there."""
         assert host.address is not None  # it is ready
         guests = {
             s: id_

@@ -201,8 +201,9 @@ class Loss:
 
 @dataclass(eq=False)
 class ManagedMachine:
-    """Holds the state of a machine. *unanswered*: how many times in a row it did not answer;
-    *heard_s*: when it last did; *refuses*: the machine is up, but no agent listens."""
+    """The state of a machine. *unanswered* counts consecutive missed responses, *heard_s* is the
+    time of the last response, and *refuses* is true if the machine is up but no agent listens.
+    """
 
     slot: int
     told: tuple[int, ...] | None = None

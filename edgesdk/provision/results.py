@@ -20,7 +20,7 @@ from edgesdk.sinks.jsonl import JsonLinesSink
 log = logging.getLogger(__name__)
 
 Keep = Callable[[Sequence[ResultRecord]], None]
-"""Keeps records for good before it returns; raises EdgeError where it cannot."""
+"""Stores records durably before it returns, or raises EdgeError."""
 
 _EVERY_S = 2.0
 _LAST_S = 10.0
@@ -41,7 +41,7 @@ class ResultFile:
         self._sink.start()
 
     def keep(self, records: Sequence[ResultRecord]) -> None:
-        """Writes *records*, but those that are there. Raises SinkError."""
+        """Writes the *records* that are not yet in the file. Raises SinkError."""
         for record in records:
             if key_of(record) not in self._known:
                 self._sink.put(record)
@@ -121,7 +121,7 @@ class ResultProvider:
         try:
             answer = self._ask(host.address, "results.read", body)
         except PeerError as error:
-            if error.cause == "refused":  # the job has never been there
+            if error.cause == "refused":  # the job never ran on that machine
                 return False
             raise
         try:

@@ -51,7 +51,7 @@ class SimulatedAccelerator:
         self.dead = False
 
     def load(self, model: int) -> None:
-        """Serves *model* from now on, and its less exact variants where the workload has any."""
+        """Starts serving *model*, and its cheaper variants if the workload has any."""
         for variant in range(model, len(self._costs), len(MODELS)):
             if variant not in self._slots:
                 self._slots[variant] = self._sched.add_model(self._costs[variant])
@@ -69,8 +69,9 @@ class SimulatedAccelerator:
         return self._costs[model][items - 1]
 
     def submit(self, job: int, model: int, items: int, deadline_ns: int) -> None:
-        """Takes a job that comes without having asked: it ends in time or is dropped, at once or,
-        where promises to others push it out, later."""
+        """Submits a job without a reservation. It finishes in time or is dropped, either
+        immediately or when reservations displace it.
+        """
         reservation = self.reserve(model, items, self._engine.now, deadline_ns)
         if reservation is None or not self.claim(reservation, job):
             self._ended(job, False)

@@ -41,7 +41,7 @@ class _Visit:
     origin: int
     peer: int
     life: int
-    """Of the origin: which of its runs between crashes sent it."""
+    """The incarnation of the origin that sent it."""
     wire_ns: int
 
 
@@ -259,7 +259,7 @@ class BalancerPolicy(DispatchPolicy):
             )
             self._drive(visit.origin)
         else:
-            self.simulation.ledger.duplicates += 1  # it was given up before
+            self.simulation.ledger.duplicates += 1  # it was already abandoned
 
     def _failed(self, visit: _Visit, why: str) -> None:
         if self._expected(visit):
@@ -322,7 +322,7 @@ class BalancerPolicy(DispatchPolicy):
         self._drive(target)
 
     def _shake_hands(self, node: int, peer: int) -> None:
-        """Connects two nodes; both hear of it once the handshake is over."""
+        """Connects two nodes, and notifies both when the handshake completes."""
         simulation = self.simulation
         if peer == node or peer in self._members[node].peers or not simulation.alive[peer]:
             return

@@ -88,7 +88,7 @@ class Local(Dispatcher):
 
 
 class Static(Dispatcher):
-    """Each camera goes round all holders of the model, itself included, whatever they do."""
+    """Round-robin over all holders of the model, including the local node, regardless of load."""
 
     def __init__(self, simulation: Simulation) -> None:
         super().__init__(simulation)

@@ -8,7 +8,7 @@ from typing import Any
 
 
 class EventQueue:
-    """Queues calls to come. Not thread-safe; instants are ns since the start."""
+    """A queue of scheduled calls. Not thread-safe. Times are ns since the start."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -17,8 +17,10 @@ class EventQueue:
         self._calls: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
 
     def at(self, instant: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Calls at *instant*, or now if that is past. There is no cancelling: a call that may
-        have become void finds out itself."""
+        """Schedules a call at *instant*, or now if that has passed.
+
+        Calls cannot be cancelled, so each must check whether it still applies.
+        """
         self._order += 1
         heappush(self._calls, (max(instant, self.now), self._order, call, arguments))
 

@@ -209,11 +209,11 @@ class StaticFleet:
 
 
 class PaperRules:
-    """The resource manager of Kaseb et al. (IEEE TCC 2017) as it is written down there.
+    """The resource manager of Kaseb et al. (IEEE TCC 2017), as published.
 
-    A machine over 90 % of CPU or memory loses streams, by the five preferences, until it is not;
-    one under 50 % of both for ten minutes is emptied and released where its streams fit elsewhere.
-    Both place by first fit.
+    Streams are moved off a machine above 90 % CPU or memory, in the order of the five preferences,
+    until it is below that. A machine below 50 % of both for ten minutes is drained and released if
+    its streams fit elsewhere. Both rules place streams by first fit.
     """
 
     def __init__(self, kinds: tuple[RentableMachine, ...]) -> None:

@@ -11,8 +11,9 @@ from edgesdk.sim.simulation import AWAY, OK, OPEN, Simulation
 from edgesdk.sim.workload import GroupArrival, Workload, seeded
 
 RUNGS = ((1.0, 1.0), (0.964, 0.768), (0.880, 0.377), (0.740, 0.235))
-"""Accuracy and time of each rung, as shares of the first one's: those of YOLO11 l, m, s and n, by
-the mAP and the times on a CPU that Ultralytics publishes."""
+"""The accuracy and time of each rung relative to the first. They are those of YOLO11 l, m, s and n,
+from the mAP and CPU times that Ultralytics publishes.
+"""
 
 
 def with_ladders(workload: Workload) -> Workload:

@@ -28,8 +28,7 @@ class NetworkLink:
 
 
 class Transfer:
-    """Describes bytes on their way; *arrived* is called with *arguments* when the last one is
-    there."""
+    """A transfer in progress. *arrived* is called with *arguments* when it completes."""
 
     __slots__ = ("arguments", "arrived", "begun", "cancelled", "ends", "hop", "size", "way")
 

@@ -40,10 +40,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """Frames whose values were back before their group's deadline; frames of a camera that
     crashed leave the count, frames lost on a crashed executor stay."""
     accuracy: float
-    """The same, each frame counted by the accuracy of its result: equal to *goodput* where all are
-    as exact as can be."""
+    """Goodput weighted by the accuracy of each result. It equals *goodput* without degradation."""
     least_accuracy: float
-    """Of any result."""
+    """The lowest accuracy of any result."""
     p10_camera: float
     """The goodput of the camera that is better than a tenth of them."""
     worst_model: float
@@ -69,7 +68,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     control_bytes_mean: float
     """Bytes sent per second and node after warm-up, including TLS, TCP, IP and handshakes."""
     control_bytes_max: float
-    """Of the node that sent most."""
+    """The maximum over all nodes."""
     control_bytes_received_max: float
     data_bytes: float
     """Data bytes sent per second and node."""
@@ -211,8 +210,7 @@ def run_balancer(workload: Workload, progress: TellPart = lambda part: None) -> 
 def run_ladders(
     workload: Workload, floor: float, progress: TellPart = lambda part: None
 ) -> Figures:
-    """Runs the balancer with applications that accept less exact results, down to *floor*, where
-    they would else have none."""
+    """Runs the balancer with applications that degrade under load, down to *floor*."""
     policy = partial(LadderBalancerPolicy, floor=floor)
     return run_policy(with_ladders(gathered(workload)), "ladders", policy, progress)
 

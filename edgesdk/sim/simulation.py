@@ -63,11 +63,11 @@ MESSAGE_OVERHEAD = 76
 """Bytes around a control message: length 2, TLS record 22, TCP with timestamps and IP 52."""
 _ACK_BYTES = 52
 _ACK_DELAY_NS = 40_000_000
-"""For so long TCP waits for a message to send the acknowledgement with."""
+"""TCP's delayed acknowledgement timeout."""
 RESULT_BYTES = 600
-"""Of the values of a group on their way back."""
+"""The size of a group's results."""
 _S = 1_000_000_000
-# As the transport pings: a peer that was not heard, and one without a message for IDLE_NS.
+# The transport's ping intervals: for a silent peer, and for one without messages for IDLE_NS.
 _PING_NS, _IDLE_PING_NS, _IDLE_NS = 5 * _S, 60 * _S, 30 * _S
 
 
@@ -251,5 +251,5 @@ class DispatchPolicy(ABC):
         return
 
     def restarted(self, node: int) -> None:
-        """Learns that *node* is back, with the models of the start and nothing else."""
+        """Notifies the policy that *node* has restarted with only its initial models."""
         return

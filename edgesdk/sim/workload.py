@@ -49,7 +49,7 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     """The offered load, relative to the maximum throughput of the pooled accelerators."""
     seed: int = 1
     duration_s: float = 40.0
-    """Of arrivals; frames captured in the first *warm_up_s* do not count."""
+    """The duration of arrivals. Frames captured in the first *warm_up_s* do not count."""
     warm_up_s: float = 4.0
     deadline_ms: float = 1000.0
     """After the capture of a group's oldest frame."""
@@ -64,9 +64,9 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     region: int = 16
     """Nodes of a region: one switch, one radio cell, one uplink."""
     radio_mbps: float = 0.0
-    """Of a region's shared air, which then replaces its nodes' NICs."""
+    """The rate of a region's shared radio channel, which replaces its nodes' NICs."""
     uplink_mbps: float = 0.0
-    """Of a region, each direction, between it and the others."""
+    """The rate between a region and the others, in each direction."""
     behind_data: bool = False
     """Whether control messages and results wait behind frames in every queue, as on links
     without fair queueing."""
@@ -78,12 +78,12 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     """Relative swing of the duty over *day_s*."""
     day_s: float = 60.0
     crash_share: float = 0.0
-    """Of the nodes, all at *crash_at_s*."""
+    """The fraction of the nodes that crash together at *crash_at_s*."""
     crash_at_s: float = 20.0
     crashes_per_minute: float = 0.0
-    """Of one node, at random."""
+    """The rate of random single-node crashes."""
     repair_s: float = 0.0
-    """After which a crashed node comes back, empty; 0 = never."""
+    """The time until a crashed node restarts with empty state; 0 = never."""
     shift_at_s: float = 0.0
     """When half of the cameras turn to models that one node each holds; 0 = never."""
     gossip_s: float = 0.0
@@ -152,14 +152,14 @@ class GroupArrival(NamedTuple):
     at_ns: int
     node: int
     app: int
-    """Of its camera: 0, 1, ..."""
+    """The application's index on its camera: 0, 1, ..."""
     model: int
     """Index in MODELS."""
     items: int
     captured_ns: int
-    """Of its oldest frame; the deadline counts from here."""
+    """The capture time of its oldest frame, from which the deadline counts."""
     captures: tuple[int, ...]
-    """Of all of its frames."""
+    """The capture times of all its frames."""
 
 
 class Crash(NamedTuple):
@@ -177,9 +177,9 @@ class SimulatedNode:
     """Index in CLASSES."""
     region: int
     models: tuple[int, ...]
-    """Of its applications."""
+    """The models of its applications."""
     shifted: tuple[int, ...]
-    """Of its applications after the shift; the same where it does not shift."""
+    """The models of its applications after the shift; unchanged if it does not shift."""
     residents: tuple[int, ...]
     """Loaded at the start."""
 

@@ -178,7 +178,7 @@ _TOKEN = re.compile(
 
 
 def deep_key_at(text: str) -> int | None:
-    """Returns where in *text*, TOML or not, a key of more than MAX_LEVELS parts begins."""
+    """Returns the position in *text* (TOML or not) of a key with more than MAX_LEVELS parts."""
     if all(line.count(".") < MAX_LEVELS for line in text.split("\n")):
         return None
     for token in _TOKEN.finditer(text):  # a string may contain text that resembles a key
