@@ -186,7 +186,7 @@ def test_deadline_that_no_inference_can_meet_is_refused_with_the_figure(cards: A
     def hasty(camera: edge.Camera) -> dict[str, object]:
         return {"found": camera.detect(cards.slow_cells)}
 
-    with pytest.raises(AdmissionRefused, match=r"detect: a deadline of 0\.1 ms cannot be kept"):
+    with pytest.raises(AdmissionRefused, match=r"detect: a deadline of 0\.1 ms cannot be met"):
         Node([hasty], {"cam": LIVE}).start()
 
 
