@@ -290,7 +290,7 @@ def _make(
     return Application(function, name=called, place=place, **options)
 
 
-# The source text of each loaded module, because an agent reloads changed files.
+# The module attribute that holds its source text, because an agent reloads changed files.
 _TEXT = "__edgesdk_text__"
 
 

@@ -42,7 +42,7 @@ _PAUSE = 4
 _OVERLAP = 0.5
 _FRAMES = (1.0, 0.5, 0.25)
 _SIZES = (0.75, 0.5)
-# The minimum saving and the minimum accuracy of a useful rung.
+# The maximum relative cost and the minimum accuracy of a useful rung.
 _SAVES, _LEAST = 0.9, 0.3
 _FEW_THINGS = 20
 # If a rung's accuracy differs by more than this on another camera, other models may be better

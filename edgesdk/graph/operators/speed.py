@@ -27,7 +27,7 @@ from edgesdk.values import Detections
 
 _MAX_PLACES = 256
 
-# The limit on positions in exported state, to bound its size.
+# The limits on tracks and positions in exported state, to bound its size.
 _MOVED_TRACKS = 256
 _MOVED_PLACES = 2000
 
