@@ -204,5 +204,5 @@ def test_lost_video_is_logged_when_it_begins_and_with_its_count_when_it_ends(
         _tell_recording(camera, now)
     assert caplog.messages == [
         "camera door: hangs; 0 frames were lost so far",
-        "camera door: recording works again; 12 frames were lost so far",
+        "camera door: recording resumed; 12 frames were lost so far",
     ]

@@ -124,7 +124,7 @@ def test_a_device_that_is_lost_under_load_costs_no_frame_and_comes_back_by_itsel
     frames = node.summary().applications["detecting"].cameras["cam"].frames
     assert frames.passed == frames.ok + frames.late + frames.dropped + frames.failed
     assert frames.failed == 0, set(why)
-    assert "device quick:chip is back" in caplog.text
+    assert "device quick:chip recovered" in caplog.text
 
 
 def test_an_inference_whose_session_is_renewed_meanwhile_runs_on_the_new_one(

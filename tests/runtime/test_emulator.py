@@ -205,7 +205,7 @@ def test_a_load_under_way_takes_its_time_and_is_announced(
     assert ready - began >= 300 * MS
     assert (model_manager.ready_ns(cells.digest) or ready) >= ready  # None: it has ended meanwhile
     model_manager.load_soon(cells, again.append)
-    with pytest.raises(UsageError, match="holds 2"):
+    with pytest.raises(UsageError, match="limit of 2 loaded models"):
         model_manager.load_soon(slow)
     wait_for(lambda: done, "the load")
     assert not again, "one load, not two"

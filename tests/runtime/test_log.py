@@ -18,7 +18,7 @@ def test_of_what_fails_with_every_frame_three_are_told_and_then_one_in_half_a_mi
     for frame in range(30 * 61):
         seldom.warn("count failed on door", ValueError("no"), SECOND + frame * SECOND // 30)
     assert len(caplog.records) == 5
-    assert "and 899 times" in caplog.messages[3]
+    assert "repeated 899 times" in caplog.messages[3]
     assert all(record.exc_info for record in caplog.records)
 
 

@@ -140,7 +140,7 @@ def test_a_place_is_claimed_for_as_many_pictures_as_were_promised(
     model = model_of()
     b = bench(model)
     promise = b.reserve(model, 2)
-    with pytest.raises(UsageError, match="2 pictures"):
+    with pytest.raises(UsageError, match="2 images"):
         b.executor.claim([b.request(model, (1,))], promise)
     assert b.executor.claim([b.request(model, (1,)), b.request(model, (2,))], promise)
 
