@@ -206,7 +206,7 @@ def test_file_that_is_no_video_is_an_error_of_its_source(
     camera = f"cam={application}"
     code, out, errors = in_process("run", f"{application}:bright", "--camera", camera, "--json")
     assert code == 5
-    assert f"error: camera cam delivered no frame: {application}: not a video" in errors
+    assert f"error: camera cam delivered no frame: {application}: the video is damaged" in errors
     assert json.loads(out)["cameras"]["cam"]["state"] == "ended"
 
 

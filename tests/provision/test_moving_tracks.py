@@ -17,7 +17,7 @@ import edgesdk as edge
 def visitors(frame, info: edge.FrameInfo) -> edge.Detections:
     now = info.capture_utc_ns / 1e9
     first, last = int((now - 3.5) / 0.7) + 1, int(now / 0.7)
-    x = np.array([(k % 12) * 50 for k in range(first, last + 1)], np.float32)
+    x = np.array([(k % 80) * 50 for k in range(first, last + 1)], np.float32)
     boxes = np.stack([x, x * 0 + 10, x + 40, x * 0 + 110], axis=1)
     n = len(x)
     return edge.Detections(boxes, np.ones(n, "f4"), np.ones(n, "i4"), ("person",) * n)
@@ -33,14 +33,15 @@ def walk(camera: edge.Camera):
 
 
 def ids_by_visitor(records):
-    """Track ids of each visitor; who comes to a place after another is another."""
+    """Track ids of each visitor. Places recur so rarely that no visitor is taken for a hidden,
+    stationary one."""
     found = {}
     for record in records:
         now = record["captured"]["utc_ns"] / 1e9
         for row in record["outputs"]["tracks"]["items"]:
             place = round(row["box"][0] / 50)
             last = int(now / 0.7)
-            visitor = next(k for k in range(last, last - 12, -1) if k % 12 == place)
+            visitor = next(k for k in range(last, last - 80, -1) if k % 80 == place)
             found.setdefault(visitor, set()).add(row["track_id"])
     return found
 
@@ -51,7 +52,7 @@ def test_tracks_keep_their_ids_and_sums_their_content(tmp_path):
         ManagedStream(
             klass="walk",
             camera="door",
-            uri="synthetic:?width=640&height=120&fps=10",
+            uri="synthetic:?width=4000&height=120&fps=10",
             app=f"{tmp_path / 'walk.py'}:walk",
             fps=10,
             stateless=False,

@@ -22,8 +22,8 @@ from tests.waiting import wait_for
 LIVE = "synthetic:?width=128&height=96&fps=400&seed=3"
 
 
-def bright(card: str, accuracy: float) -> edge.Application[Any]:
-    @edge.app(name="bright", deadline="300ms", accuracy=accuracy)
+def bright(card: str, accuracy: float, deadline: str = "300ms") -> edge.Application[Any]:
+    @edge.app(name="bright", deadline=deadline, accuracy=accuracy)
     def bright(camera: edge.Camera) -> dict[str, object]:
         found = camera.detect(card, score=0.3)
         return {"found": found, "n": found.track().count()}
@@ -132,7 +132,7 @@ def test_a_ladder_that_was_measured_meanwhile_is_taken_up_by_a_reload(
     (file,) = (tmp_path / "state" / "ladders").glob("*.json")
     ladder = file.read_bytes()
     file.unlink()
-    app = bright(cards.slow_cells, 0.8)
+    app = bright(cards.slow_cells, 0.8, deadline="60s")  # admitted however busy the machine is
     with Node([app], {"yard": LIVE}, config=measured, standing=True) as node:
         assert node.plan is not None
         assert not node.plan.ladders

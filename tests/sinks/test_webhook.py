@@ -49,7 +49,9 @@ def test_while_the_server_is_away_records_wait_and_then_arrive(hook, receiver, r
     assert sink.stats().last_error is None
 
 
-def test_what_the_server_refuses_for_good_is_found_discarded_and_counted(hook, receiver, record):
+def test_what_the_server_refuses_for_good_is_found_discarded_and_counted(
+    hook, receiver, record, caplog
+):
     receiver.answer = lambda records: (
         (422, {}) if any(r["sequence"] in (7, 31) for r in records) else (204, {})
     )
@@ -60,7 +62,7 @@ def test_what_the_server_refuses_for_good_is_found_discarded_and_counted(hook, r
     assert sorted(receiver.sequences) == [n for n in range(32) if n not in (7, 31)]
     stats = sink.stats()
     assert (stats.delivered, stats.discarded, stats.pending) == (30, 2, 0)
-    assert "422" in stats.last_error
+    assert "422" in caplog.text  # last_error is cleared if a delivery happens to follow
 
 
 def test_a_server_that_refuses_everything_is_logged_once_not_for_each_record(
