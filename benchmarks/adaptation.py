@@ -1,9 +1,10 @@
-"""Measures what ``edgesdk models adapt`` is worth on a film that is made to be another camera.
+"""Measures the gain of ``edgesdk models adapt`` on a video that is altered to mimic other cameras.
 
-usage: python benchmarks/adaptation.py FILM TRUTH [--model NAME] [--every N]
+usage: python benchmarks/adaptation.py VIDEO REFERENCE [--model NAME] [--every N]
 
-TRUTH has a JSON line for some frames of FILM: {"frame": 8, "boxes": [[x1, y1, x2, y2]], "labels":
-["person"]}. The first 70 % of the film teach, without it; average precision is that of the rest.
+REFERENCE has a JSON line for some frames of VIDEO: {"frame": 8, "boxes": [[x1, y1, x2, y2]],
+"labels": ["person"]}, such as a larger detector's output. The head is trained on the first 70 % of
+the video without it; average precision is measured on the rest.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ def with_truth(picture: LabelledPicture, boxes: Any, label: str) -> LabelledPict
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("film")
-    parser.add_argument("truth", type=Path)
+    parser.add_argument("film", metavar="VIDEO")
+    parser.add_argument("truth", metavar="REFERENCE", type=Path)
     parser.add_argument("--model", default="person-ssdlite")
     parser.add_argument("--camera", choices=CAMERAS, action="append", help="all if not given")
     parser.add_argument("--label", default="person")

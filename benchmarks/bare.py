@@ -78,10 +78,13 @@ class PipelinedLoop:
 
 def compile_ssdlite(model: Path, threads: int, hint: str, **settings: int) -> Any:
     import openvino
+    from edgesdk.backends.openvino_file import skip_needless_resizing
 
     core = openvino.Core()
     network = core.read_model(model)
     network.reshape({network.input(0).any_name: [1, 300, 300, 3]})
+    # The node removes this loop from the graph, so the comparison must too.
+    skip_needless_resizing(network, core)
     settings |= {"INFERENCE_NUM_THREADS": threads}
     return core.compile_model(network, "CPU", {"PERFORMANCE_HINT": hint, **settings})
 

@@ -1,13 +1,12 @@
-"""The cluster's figures from the simulator: cases x seeds, beside what should be reached.
+"""Simulates the load balancer and the baseline policies over cases and seeds, and prints tables.
 
 usage: python benchmarks/cluster_figures.py [--nodes N] [--cases A,B] [--seeds 101,102,103]
            [--load R] [--policies LIST] [--keep] [--ours] [--show]
 
-Each simulation is appended to docs/cluster_figures.jsonl when it is done, so that a run can be
-interrupted and goes on where it was; what was made by other sources of balance/, sim/ or the
-scheduler is made again, unless --keep; with --ours only what our policy makes of it, since no other
-depends on balance/. At the end the tables are written into docs/simulator.md,
-between its marks. --show only does that. The seeds 101 to 103 are not used for tuning.
+Each finished simulation is appended to build/cluster_figures.jsonl, so an interrupted run resumes.
+Results from other sources of balance/, sim/ or the scheduler are computed again, unless --keep;
+--ours recomputes only our policy. --show prints the tables without running anything. The seeds 101
+to 103 were not used for tuning.
 """
 
 from __future__ import annotations
@@ -28,15 +27,9 @@ from edgesdk.sim.report import Figures, run_named, run_omniscient
 from edgesdk.sim.workload import CASES, case, draw
 
 ROOT = Path(__file__).parents[1]
-RESULTS = ROOT / "docs" / "cluster_figures.jsonl"
-PAGE = ROOT / "docs" / "simulator.md"
-BEGIN, END = "<!-- figures: begin -->", "<!-- figures: end -->"
+RESULTS = ROOT / "build" / "cluster_figures.jsonl"
 OURS = "ours"
 FEW = ("local", "two-choices", OURS)
-STUDY = {
-    "local": 0.46, "static": 0.70, "speed-weighted": 0.85, "random": 0.80, "two-choices": 0.84,
-    "argmin": 0.70, "ours": 0.984, "omniscient": 1.00,
-}  # fmt: skip
 NEVER_BELOW_LOCAL = (
     "radio50", "nic10", "nic20", "uplink100", "latency50", "frame250", "deadline05", "group8",
     "overload13", "crash10",
@@ -73,6 +66,7 @@ def main() -> None:
     )
     parser.add_argument("--show", action="store_true", help="run nothing")
     options = parser.parse_args()
+    RESULTS.parent.mkdir(exist_ok=True)
     rows = read()
     sources = digest_of_sources()
     for work in [] if options.show else list(wanted(options)):
@@ -87,12 +81,7 @@ def main() -> None:
         found = row["policies"]
         told = ", ".join(f"{name} {figures['goodput']:.4f}" for name, figures in found.items())
         print(f"{work.name}: {told} ({row['cpu_s']:.0f} s of processor)", flush=True)
-    text = "\n".join(tables(list(rows.values())))
-    print(text)
-    page = PAGE.read_text()
-    before, _, rest = page.partition(BEGIN)
-    _, _, after = rest.partition(END)
-    PAGE.write_text(f"{before}{BEGIN}\n\n{text}\n\n{END}{after}")
+    print("\n".join(tables(list(rows.values()))))
 
 
 def wanted(options: argparse.Namespace) -> Iterator[Work]:
@@ -165,7 +154,7 @@ def kept(figures: Figures, seconds: float) -> dict[str, Any]:
 
 
 def tables(rows: Sequence[GroupRow]) -> Iterator[str]:
-    """Markdown: the study beside ours, then every case."""
+    """Markdown: every policy in the reference case, then every case."""
     groups: dict[tuple[int, str, float], list[GroupRow]] = {}
     for row in rows:
         groups.setdefault((row["nodes"], row["case"], row["load"]), []).append(row)
@@ -173,24 +162,24 @@ def tables(rows: Sequence[GroupRow]) -> Iterator[str]:
     for nodes in sizes:
         reference = groups.get((nodes, "reference", 0.9))
         if reference:
-            yield from beside_the_study(nodes, reference)
+            yield from by_policy(nodes, reference)
     for nodes in sizes:
         yield from by_case(nodes, groups)
 
 
-def beside_the_study(nodes: int, rows: Sequence[GroupRow]) -> Iterator[str]:
+def by_policy(nodes: int, rows: Sequence[GroupRow]) -> Iterator[str]:
     yield f"Reference at {nodes} nodes, load 0.9, {seeds(rows)}:"
     yield ""
-    yield "| policy | study (1,000 nodes) | here | p10 camera | worst model | control B/s | max |"
-    yield "|---|---|---|---|---|---|---|"
+    yield "| policy | goodput | p10 camera | worst model | control B/s | max |"
+    yield "|---|---|---|---|---|---|"
     for name in rows[0]["policies"]:
         values = {key: average(rows, name, key) for key in KEPT}
         yield (
-            f"| {name} | {STUDY.get(name, '')} | {values['goodput']:.3f} "
+            f"| {name} | {values['goodput']:.3f} "
             f"| {values['p10_camera']:.3f} | {values['worst_model']:.3f} "
             f"| {values['control_bytes_mean']:.0f} | {values['control_bytes_max']:.0f} |"
         )
-    yield f"| fluid bound | | {mean(row['pooled'] for row in rows):.3f} | | | | |"
+    yield f"| fluid bound | {mean(row['pooled'] for row in rows):.3f} | | | | |"
     yield ""
 
 
@@ -199,7 +188,7 @@ def by_case(nodes: int, groups: dict[tuple[int, str, float], list[GroupRow]]) ->
     yield ""
     yield (
         "| case | load | seeds | local | two choices | ours | omniscient | ours / it | bound "
-        "| p10 camera | worst model | control B/s | max | reach | |"
+        "| p10 camera | worst model | control B/s | max | target | met |"
     )
     yield "|---|---|---|---|---|---|---|---|---|---|---|---|---|---|---|"
     newest = ""

@@ -39,7 +39,8 @@ with Node([looking], {{"a": "synthetic:?fps=25"}}, on_result=on_result) as node:
     time.sleep(2)
     me = psutil.Process()
     pss = lambda process: process.memory_full_info().pss / 1e6
-    workers = [round(pss(child), 1) for child in me.children()]
+    # Capture workers are the children of the fork server.
+    workers = [round(pss(worker), 1) for server in me.children() for worker in server.children()]
     found = {{"first_result_s": heard[0] - began, "agent_mb": pss(me), "workers_mb": workers}}
     print(json.dumps(found))
 """
@@ -56,7 +57,10 @@ def size(frame):
 
 
 def import_seconds() -> float:
-    code = "import time; t = time.perf_counter(); import edgesdk; print(time.perf_counter() - t)"
+    # `import edgesdk` alone is a lazy stub.
+    code = (
+        "import time; t = time.monotonic(); from edgesdk import Node; print(time.monotonic() - t)"
+    )
     times = []
     for _ in range(7):
         done = subprocess.run(

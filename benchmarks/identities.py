@@ -1,9 +1,10 @@
-"""Measures who is known again where one wide film is cut into views, by few looks and by all.
+"""Measures re-identification between views that are cut from one wide video.
 
 usage: python benchmarks/identities.py vtest.avi
 
-The film is from OpenCV's samples (Debian: opencv-doc). Beside this file lies who is where in it,
-5 times a second. The embedder is that of examples/identify.py: the colours of clothes.
+The video is one of OpenCV's samples (Debian: opencv-doc). vtest_people.npz has model-labelled boxes
+and identities at 5 FPS, which replace the detector; about a quarter of the people are missing. The
+embedder is that of examples/identify.py: the colours of clothes.
 """
 
 from __future__ import annotations

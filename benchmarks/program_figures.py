@@ -1,15 +1,14 @@
-# ruff: noqa: E501 - the page is written here as it is
-"""Draws what the paper's figures 6 to 11 are about, from this system's own profiles.
+"""Profiles the built-in programs and compares them with the CAM2 paper's figures 6 to 11.
 
-    python docs/program_figures.py [--measure [IA ME MOD FT HD]]
+usage: python benchmarks/program_figures.py [--plot FILE.svg]
 
-Writes docs/program-figures.md and its picture from the profiles in docs/program_profiles.json. With
---measure it makes those first, of all programs or of those named: it runs them on a street in two
-sizes, and on the same street without motion, for ten minutes on two idle cores.
+Runs each program on a street scene in two sizes, and on the same scene without motion. This takes
+about ten minutes on two idle cores.
 """
 
 from __future__ import annotations
 
+import argparse
 import sys
 import tempfile
 from collections.abc import Callable, Iterable
@@ -18,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
-import msgspec
 
 from edgesdk.cli.demo_scenes import SCENES, film
 from edgesdk.models import ModelRegistry
@@ -29,11 +27,6 @@ from edgesdk.profiling.profile import Prediction, Profile
 mpl.use("svg")
 mpl.rcParams.update({"svg.hashsalt": "edgesdk", "font.size": 9, "axes.grid": True})
 from matplotlib import pyplot  # noqa: E402 - after the backend is chosen
-
-DOCS = Path(__file__).parent
-PROFILES = DOCS / "program_profiles.json"
-PICTURE = DOCS / "pictures" / "programs.svg"
-PAGE = DOCS / "program-figures.md"
 
 PROGRAMS = {
     "IA": ("image_archival", (2.0, 10.0)),
@@ -83,7 +76,7 @@ def measure(programs: Iterable[str]) -> Found:
     return found
 
 
-def draw(found: Found, paper: Scenarios) -> None:
+def draw(found: Found, paper: Scenarios, file: Path) -> None:
     def of(letters: str, fps: float, size: tuple[int, int] = SMALL, kind: str = "moving") -> Any:
         return found[letters][kind].predict(fps, *size)
 
@@ -147,7 +140,7 @@ def draw(found: Found, paper: Scenarios) -> None:
         },
     )
     axes[1, 2].set_yscale("log")
-    figure.savefig(PICTURE, metadata={"Date": None})
+    figure.savefig(file, metadata={"Date": None})
 
 
 def streams_a_dollar(one: Prediction, machine: Any) -> float:
@@ -163,7 +156,7 @@ def cheapest(one: Prediction, paper: Scenarios) -> Any:
     return max(small, key=lambda machine: streams_a_dollar(one, machine))
 
 
-def page(found: Found, paper: Scenarios) -> str:
+def table(found: Found, paper: Scenarios) -> str:
     def row(letters: str) -> str:
         profile, still = found[letters]["moving"], found[letters]["still"]
         small, large = (profile.predict(2, *size) for size in (SMALL, LARGE))
@@ -183,49 +176,28 @@ def page(found: Found, paper: Scenarios) -> str:
         )
         return f"| {' | '.join(cells)} |"
 
-    device = found["IA"]["moving"].device_class
     profiles = [one for kinds in found.values() for one in kinds.values()]
     measured = [resolution for one in profiles for resolution in one.resolutions]
     others = max(run.others for one in measured for run in one.runs)
     cpu = max(one.fit.cpu_error for one in measured)
     memory = max(one.fit.memory_error for one in measured)
-    best = {cheapest(found[name]["moving"].predict(2, *SMALL), paper).name for name in PROGRAMS}
-    which = f"for these five it is always {best.pop()}" if len(best) == 1 else "it does"
-    rows = "\n".join(map(row, PROGRAMS))
-    return f"""# What the five programs need
-
-Written by `python docs/program_figures.py`, from profiles of this system on {device}
-(`--measure` makes new ones), while other programs used up to {others:.1f} cores of it: a quiet machine gives
-lower figures. The subjects are those of figures 6 to 11 of Kaseb et al. (IEEE TCC 2017).
-
-![needs of each program, by rate, resolution, content and machine type](pictures/programs.svg)
-
-| program | ms of a core a frame, 640x480 | paper's, reconstructed | cores at 2 fps, 640x480 | 1280x720 | 640x480, nothing moves | MB a stream | paper's, reconstructed | cheapest of three machine types, streams a dollar and hour |
-|---|---|---|---|---|---|---|---|---|
-{rows}
-
-The paper prints its requirements in figures only. What stands here as the paper's was reconstructed from
-the machines that its tables name, so it is of 2016's hardware and of the programs as they were then.
-
-| the paper's model | here |
-|---|---|
-| processor time grows in proportion to the frame rate | it does, within {cpu:.0%}, above a fixed part: the whole video is decoded, at whatever rate it is looked at |
-| memory does not depend on the frame rate | it does not, within {memory:.0%} |
-| which machine type is cheapest depends on the program | {which} |
-"""
+    head = (
+        *("program", "ms per frame", "paper's", "cores at 2 FPS", "at 720p", "without motion"),
+        *("MB per stream", "paper's", "cheapest type, streams per USD and hour"),
+    )
+    lines = [f"| {' | '.join(head)} |", "|---" * len(head) + "|", *map(row, PROGRAMS)]
+    fit = f"The linear model fits CPU within {cpu:.0%} and memory within {memory:.0%}."
+    return "\n".join([*lines, "", fit, f"Other processes used up to {others:.1f} cores."])
 
 
 def main() -> None:
-    found: Found = {}
-    if PROFILES.exists():
-        found = msgspec.json.decode(PROFILES.read_bytes(), type=Found)
-    if "--measure" in sys.argv:
-        named = [word for word in sys.argv if word in PROGRAMS]
-        found |= measure(named or PROGRAMS)
-        PROFILES.write_bytes(msgspec.json.format(msgspec.json.encode(found), indent=1) + b"\n")
-    paper = builtin_scenarios()
-    draw(found, paper)
-    PAGE.write_text(page(found, paper), encoding="utf-8")
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--plot", type=Path)
+    args = parser.parse_args()
+    found, paper = measure(PROGRAMS), builtin_scenarios()
+    print(table(found, paper))
+    if args.plot:
+        draw(found, paper, args.plot)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""Makes the README's pictures: a recorder's detector is full, and a second box joins.
+"""Takes the manual's screenshots of ``edgesdk top`` and the web UI, as a second node joins a pool.
 
-    python docs/pictures.py
+usage: python docs/tools/pictures.py
 
-Two hosts of an emulated LAN run ``edgesdk serve`` and ``edgesdk join`` as a person would, and
-clients that speak Frigate's protocol ask for more than the first can do. The accelerators are
-emulated, and the pictures say so. Needs root (network namespaces), Chromium, the package's ``test``
-extra and an idle machine; it takes two minutes.
+Two hosts of an emulated LAN run ``edgesdk serve`` and ``edgesdk join``, and clients of Frigate's
+protocol overload the first. The accelerators are emulated. Needs root (network namespaces),
+Chromium, the ``test`` extra and an idle machine; it takes two minutes.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ from edgesdk.snapshot import PoolDocument, PoolView
 from edgesdk.testing.lan import Lan
 from edgesdk.testing.models import onnx_file
 
-OUT = Path(__file__).with_name("pictures")
+OUT = Path(__file__).parents[1] / "pictures"
 EDGESDK = [sys.executable, "-m", "edgesdk.cli.main"]
 SIDE = 160
-BOXES = {"recorder": ("igpu", "80ms"), "gaming-pc": ("gaming-gpu", "25ms")}
+BOXES = {"nvr": ("igpu", "80ms"), "gaming-pc": ("gaming-gpu", "25ms")}
 """Hosts, with the name of the emulated accelerator and what a detection takes on it."""
 DETECTORS, ASKED = 4, 30.0
-"""Entries in Frigate's ``detectors:``, and the pictures a second that they ask for in all."""
+"""Entries in Frigate's ``detectors:``, and their total requests per second."""
 
 
 def yolo() -> bytes:
@@ -165,7 +164,7 @@ def picture_of_page(host: Host, folder: Path) -> None:
 
 
 def main() -> None:
-    """Starts the pool, loads it, lets a box join, and writes both pictures."""
+    """Starts the pool, loads it, adds a node, and writes both screenshots."""
     OUT.mkdir(exist_ok=True)
     model, stop = yolo(), threading.Event()
     with tempfile.TemporaryDirectory() as name, Lan(2) as lan:
@@ -188,7 +187,10 @@ def main() -> None:
                 for client in clients:
                     client.join()
     picture_of_top(
-        [("The recorder alone", alone), ("A minute after edgesdk join on another box", together)]
+        [
+            ("The NVR host alone", alone),
+            ("A minute after edgesdk join on a second machine", together),
+        ]
     )
 
 
