@@ -1,7 +1,8 @@
-"""Reads the configuration file of a node: one TOML file, into immutable structs.
+"""Reads a node's TOML configuration file into immutable structs.
 
-Every mistake in the file is reported at once, each with file, line, field, value and what was
-expected. Relative paths in the file are relative to its folder.
+All errors are reported at once, each with file, line, key, value and what was expected. Relative
+paths are relative to the file's folder. The configuration reference is generated from the
+``Attributes`` of these docstrings.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ _HOUR_NS = 3600 * 1_000_000_000
 
 
 class Duration(int):
-    """Holds nanoseconds; in the file they are a text such as ``"500ms"``."""
+    """A duration in nanoseconds, written in the file as a string such as ``"500ms"``."""
 
 
 class ListenAddress(str):
-    """Holds ``host:port`` on loopback; ``edgesdk.listen.parse_listen`` takes it apart."""
+    """``HOST:PORT`` on loopback, parsed by ``edgesdk.listen.parse_listen``."""
 
 
 def _text(description: str, most: int = 4096, pattern: str | None = None) -> Meta:
@@ -62,7 +63,7 @@ MemberAddress = Annotated[
     str,
     Meta(
         pattern=r"^[^\s:/]{1,255}:[0-9]{1,5}\Z",
-        description='HOST:PORT, such as "0.0.0.0:7440"; nodes talk over IPv4 only',
+        description='HOST:PORT, such as "0.0.0.0:7440"; IPv4 only',
     ),
 ]
 DeviceAddress = Annotated[
@@ -80,15 +81,25 @@ FrigateAddress = Annotated[
         r"^(tcp://[^\s/]+:[0-9]{1,5}|ipc:///\S+)\Z",
     ),
 ]
-_BACKENDS = 'a list of backends\' names, such as ["openvino"]'
-_DEVICES = 'a list of devices that no search finds, such as "zmq:tcp://mac.local:5555"'
-_FRAMES = 'how far its frames may go: "node", "site" or "cluster"'
+_BACKENDS = 'a list of backend names, such as ["openvino"]'
+_DEVICES = 'a list of devices, such as "zmq:tcp://mac.local:5555"'
+_FRAMES = '"node", "site" or "cluster"'
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[node]``: the machine. None and empty mean the defaults in docs/contract.md.
+    """Settings of this machine.
 
-    *programs*: operators of its cluster may bring programs, which run here.
+    Attributes:
+        name: The node's name. Default: the host name.
+        threads: Threads per inference session. Default: all cores.
+        backends: Backends to use, in order of preference, such as ``["openvino"]``. Default: all,
+            by measured speed.
+        devices: Devices that are not found automatically, such as ``["zmq:tcp://mac.local:5555"]``.
+        decode: ``"auto"`` decodes video in hardware where that works. Default: ``"software"``.
+        state: Folder for outboxes, the crash ledger and other state. Default:
+            ``$XDG_STATE_HOME/edgesdk``.
+        cache: Folder for downloaded and compiled models. Default: ``$XDG_CACHE_HOME/edgesdk``.
+        programs: Accept and run programs that the cluster's administrators upload.
     """
 
     name: Name | None = None
@@ -106,10 +117,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[web]``: where metrics, health and previews are served, if anywhere.
+    """The web UI, metrics and health checks.
 
-    *require_token*: every client needs the token in ``web.token`` of the state directory, on every
-    route.
+    Attributes:
+        listen: ``HOST:PORT`` on loopback, such as ``"127.0.0.1:8080"``. Default: no server.
+        require_token: Require the token in ``web.token`` of the state folder from every client, on
+            every route.
     """
 
     listen: ListenAddress | None = None
@@ -117,22 +130,40 @@ class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutboxConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[outbox]``: how much a sink keeps while its receiver is away."""
+    """Limits of each sink's outbox. Beyond them, the oldest records are discarded.
+
+    Attributes:
+        records: Maximum number of records.
+        megabytes: Maximum size in MB.
+    """
 
     records: Annotated[int, _whole(1, 10**9, "a whole number of records, 1 or more")] = 100_000
     megabytes: Annotated[int, _whole(1, 10**6, "a whole number of megabytes, 1 or more")] = 64
 
 
 class ResultsConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[results]``: every result is appended to *out*, as ``run --out`` does."""
+    """A file for all results.
+
+    Attributes:
+        out: Append every record to this JSON Lines file, as ``run --out`` does.
+    """
 
     out: Annotated[str, _text("a file's path")] | None = None
 
 
 class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[cameras.NAME]``; *uri* may contain credentials: show it through ``redact``
-    only. *keep*: how long its video, and what models made of it, stay in ``[history]``. *place*:
-    where it is, for ``where`` of applications."""
+    """One camera.
+
+    Attributes:
+        uri: The source, such as ``"rtsp://host/stream"``. It may contain credentials, so log it
+            only through ``redact``.
+        queue: Frames that may wait for each model. 1 keeps only the latest.
+        slots: Minimum number of frames in the camera's shared-memory ring.
+        frames: How far its frames may be offloaded: ``"node"``, ``"site"`` or ``"cluster"``.
+        keep: Retention period of its video and model outputs in ``[history]``, such as ``"7d"``.
+            Default: no recording.
+        place: Its location, for an application's ``where`` query.
+    """
 
     uri: Annotated[str, _text('a source, such as "rtsp://host/stream" or "video.mp4"', 8192)]
     queue: Annotated[
@@ -145,11 +176,13 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[history]``: where recordings and results are stored. Without it nothing is.
+    """Recordings and stored results. Without this table, nothing is stored.
 
-    *path*: a folder. *results*: the retention period of results, a year by default; that of video
-    and model outputs is ``[cameras.NAME] keep``. *free*: a percentage or a size; while less of the
-    disk is free, this node's oldest video is deleted.
+    Attributes:
+        path: The history folder.
+        results: Retention period of results. Default: one year.
+        free: A percentage or a size, such as ``"50GB"``. While less disk space is free, this node's
+            oldest video is deleted.
     """
 
     path: Folder
@@ -158,10 +191,17 @@ class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[apps.NAME]``; what is None is as the application itself says.
+    """One application. Keys that are left out keep the values in the application's code.
 
-    *fps*: how many frames a second it looks at, see :meth:`edgesdk.graph.Application.at_rate`.
-    *where*: instead of *cameras*, a SELECT that names them, asked by the agent every 30 s.
+    Attributes:
+        app: ``"FILE.py:NAME"`` or ``"package.module:NAME"``.
+        cameras: Names of the cameras that it runs on. Default: all.
+        where: Instead of ``cameras``: a SELECT that names them. An agent runs it every 30 s.
+        deadline: Time from capture to result, such as ``"500ms"``.
+        weight: Its share of the accelerators under overload, relative to other applications.
+        exact: Offload raw frames only, and only to peers with the same variant and runtime.
+        fps: Frames per second to analyse.
+        accuracy: Below 1, allows graceful degradation down to this share of full accuracy.
     """
 
     app: Annotated[
@@ -173,7 +213,7 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ]
     cameras: Annotated[
-        tuple[Name, ...] | None, Meta(description='a list of cameras\' names, such as ["door"]')
+        tuple[Name, ...] | None, Meta(description='a list of camera names, such as ["door"]')
     ] = None
     where: Annotated[str, msgspec.Meta(max_length=10_000, description="a SELECT")] | None = None
     deadline: Duration | None = None
@@ -183,7 +223,9 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     ) = None
     exact: Flag | None = None
     fps: (
-        Annotated[float, Meta(gt=0, le=1000, description="frames a second, above 0, to 1000")]
+        Annotated[
+            float, Meta(gt=0, le=1000, description="frames per second, above 0 and up to 1000")
+        ]
         | None
     ) = None
     accuracy: (
@@ -192,13 +234,19 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[cluster]``: how this node takes part in one. *listen*: one TCP port for all.
+    """This node's membership in a cluster.
 
-    *data* is deprecated and ignored: frame groups use the port of *listen*.
+    Attributes:
+        bundle: Path of the node's bundle, from ``edgesdk cluster add``.
+        listen: IPv4 address and TCP port for all traffic between nodes.
+        data: Deprecated and ignored.
+        seeds: ``HOST:PORT`` of peers to connect to first, where multicast does not reach.
+        site: The site's name, for cameras with ``frames = "site"``.
+        discovery: Find peers by multicast DNS.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]
-    listen: MemberAddress = "0.0.0.0:7440"  # certificates guard it
+    listen: MemberAddress = "0.0.0.0:7440"  # protected by mutual TLS
     data: MemberAddress | None = None
     seeds: tuple[MemberAddress, ...] = ()
     site: Annotated[
@@ -208,12 +256,16 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[serve]``: other programs that this node detects for.
+    """The detector pool: detection for NVRs and other programs.
 
-    *frigate*: ZeroMQ endpoints for Frigate. *http*: where clients of CodeProject.AI connect, who
-    get the model *model*. *mqtt*: the broker of Home Assistant. *authority*: the folder of the
-    cluster's authority, where this node may invite others. *tiles*: HTTP requests with large
-    images are split into tiles.
+    Attributes:
+        frigate: ZeroMQ endpoints for Frigate, such as ``["tcp://127.0.0.1:5555"]`` or
+            ``["ipc:///folder/file"]``.
+        http: ``HOST:PORT`` for CodeProject.AI clients. This protocol has no authentication.
+        model: The model for HTTP clients that name none.
+        mqtt: The MQTT broker of Home Assistant, ``"mqtt://HOST[:PORT]"``.
+        authority: Folder of the cluster's certificate authority, if this node may invite others.
+        tiles: Split large images of HTTP clients into tiles.
     """
 
     frigate: tuple[FrigateAddress, ...] = ()
@@ -225,7 +277,13 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[emulated.models.NAME]``: b items take base * (overlap + (1 - overlap) * b)."""
+    """Service times of one model. A batch of b takes base * (overlap + (1 - overlap) * b).
+
+    Attributes:
+        base: Time for one item.
+        overlap: The share of ``base`` that a batch pays only once.
+        load: Time to load the model.
+    """
 
     base: Duration
     overlap: Annotated[float, Meta(ge=0, lt=1, description="a number in [0, 1)")] = 0.0
@@ -233,9 +291,11 @@ class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EmulatedConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes ``[emulated]``: an emulated accelerator, for hardware that is missing.
+    """An emulated accelerator. Results are real, and delayed to the stated service times.
 
-    Results are real, padded to the stated service time. *residents*: how many models it holds.
+    Attributes:
+        name: The device's name in results.
+        residents: Number of models that it can hold.
     """
 
     name: Name
@@ -244,7 +304,11 @@ class EmulatedConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes the whole file; an empty one is valid and means the defaults."""
+    """A whole configuration file. An empty one is valid and means the defaults.
+
+    Attributes:
+        schema: The format version.
+    """
 
     schema: Annotated[Literal[1], Meta(description="1, the version this edgesdk reads")] = 1
     node: NodeConfig = NodeConfig()
@@ -262,16 +326,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 def load_config(path: str | Path, *, again: bool = False) -> Config:
     """Reads the configuration file *path*; relative paths come back joined to its folder.
 
-    again: something runs by this file: a blank one is a write that failed or has not ended, and
-    does not mean that all shall end. Raises ConfigError with every mistake, one a line.
+    again: this is a reload. An empty file is then taken for a failed or unfinished write, not for
+    a request to stop everything. Raises ConfigError with all errors, one per line.
     """
     file = Path(path)
     if again and file.is_fifo():
-        raise ConfigError(f"{path}: a pipe cannot be read again: expected a file")
+        raise ConfigError(f"{path}: a pipe cannot be reloaded; use a regular file")
     text = read_text(path, most_mib=1, expected="a configuration file")
     if again and not text.strip():
         raise ConfigError(
-            f"{path} is empty; to end all cameras and applications, write: schema = 1"
+            f"{path} is empty; to stop all cameras and applications, write: schema = 1"
         )
     return parse_config(text, file=str(path), directory=file.parent)
 

@@ -8,14 +8,14 @@ import edgesdk as edge
 
 @edge.operator(version=1)
 def near(detections: edge.Detections, info: edge.FrameInfo, share: float) -> edge.Detections:
-    """Those who stand close to the camera: taller than a share of the frame."""
+    """Keeps detections taller than a share of the frame."""
     heights = detections.boxes[:, 3] - detections.boxes[:, 1]
     return detections.select(heights > share * info.height)
 
 
 @edge.operator(version=1, stateful=True)
 class Record:
-    """The largest number seen at once, and when."""
+    """Remembers the highest count and its time."""
 
     def __init__(self) -> None:
         self.most = 0

@@ -1,49 +1,109 @@
-"""What the documentation says is what the code does."""
+"""The manual matches the code: its references are current, its links resolve, its commands run."""
 
 import inspect
+import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import edgesdk
+from edgesdk.models import ModelRegistry
+
 ROOT = Path(__file__).parents[1]
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md"), *ROOT.glob("examples/**/*.md")])
+BLOCK = re.compile(r"^(<!-- not run: .+ -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
 
 
-def test_the_reference_is_up_to_date(tmp_path: Path) -> None:
-    target = tmp_path / "reference.md"
-    command = [sys.executable, str(ROOT / "docs" / "generate_reference.py"), str(target)]
-    subprocess.run(command, check=True, cwd="/", capture_output=True)
-    assert target.read_text() == (ROOT / "docs" / "reference.md").read_text(), (
-        "run: python docs/generate_reference.py"
-    )
+def prose(page):
+    return re.sub(r"^ *```.*?^ *```$", "", page.read_text(encoding="utf-8"), flags=re.M | re.S)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
-    targets = re.findall(r"\]\(([^)#\s]+)(?:#[^)]*)?\)", page.read_text(encoding="utf-8"))
-    missing = [
-        target
-        for target in targets
-        if not target.startswith(("http:", "https:")) and not (page.parent / target).exists()
-    ]
-    assert not missing
+def anchors(page):
+    headings = re.findall(r"^#+ (.+)", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_the_readmes_program_builds(tmp_path: Path) -> None:
-    from edgesdk import load_application
-
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    (program,) = [block for block in blocks if "# people.py" in block]
-    (tmp_path / "people.py").write_text(program)
-    built = load_application(f"{tmp_path / 'people.py'}:people").build()
-    assert set(built.outputs) == {"tracks", "people", "door"}
+def test_the_generated_references_are_current(tmp_path):
+    subprocess.run([sys.executable, DOCS / "tools" / "generate.py", tmp_path], check=True)
+    made = [file for file in tmp_path.rglob("*") if file.is_file()]
+    stale = [f.name for f in made if f.read_text() != (DOCS / f.relative_to(tmp_path)).read_text()]
+    assert len(made) > 10
+    assert not stale, "run: python docs/tools/generate.py"
 
 
-def test_the_tutorials_programs_are_those_of_the_examples() -> None:
-    tutorial = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_and_their_anchors_exist(page):
+    broken = []
+    for path, anchor in re.findall(r"\]\((?!https?:)([^)#\s]*)#?([^)]*)\)", prose(page)):
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(f"{path}#{anchor}")
+    assert not broken
+
+
+def test_messages_name_existing_pages():
+    sources = [*ROOT.glob("edgesdk/**/*.py"), *ROOT.glob("backends/*.py")]
+    named = {name for file in sources for name in re.findall(r"docs/[\w-]+\.md", file.read_text())}
+    assert named
+    assert not [name for name in named if not (ROOT / name).exists()]
+
+
+def follow(pages, folder):
+    """Does what a reader of *pages* does in *folder*: saves each block that begins with a file
+    name, and runs each shell block. Returns the number of shell blocks."""
+    for name in ("docs", "examples", "native", "edgesdk/planner/data"):
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("build*"))
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path}
+    environment |= {f"XDG_{kind}_HOME": str(folder / kind) for kind in ("STATE", "CACHE")}
+    count = 0
+    for page in pages:
+        for skipped, language, text in BLOCK.findall((ROOT / page).read_text(encoding="utf-8")):
+            if name := re.match(r"# (\S+\.(?:py|toml))\n", text):
+                (folder / name[1]).write_text(text)
+            elif language == "sh" and not skipped:
+                done = subprocess.run(
+                    ["bash", "-ec", text], cwd=folder, env=environment, text=True,
+                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                )  # fmt: skip
+                assert done.returncode == 0, f"{page}:\n{text}\n{done.stdout[-3000:]}"
+                count += 1
+    return count
+
+
+def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
+    # Downloads come from the user's cache, but the reader's own cards and choices stay apart.
+    registry = ModelRegistry()
+    registry.pull([registry.resolve(name) for name in ("person-ssdlite", "objects-ssd")])
+    assets = [registry.asset(name) for name in ("bikes.mp4", "carphone.mp4", "bigbuckbunny.mp4")]
+    cache = tmp_path / "CACHE" / "edgesdk"
+    shutil.copytree(assets[0].parent, cache / "assets")
+    for name in ("person-ssdlite", "objects-ssd"):
+        shutil.copytree(registry.resolve(name).directory, cache / "models" / name)
+    pages = ["README.md", "docs/quick-start.md", "docs/tutorial.md", "docs/count-cars.md"]
+    assert follow(pages, tmp_path) == 8
+    assert any(r["outputs"]["cars"]["total"] for r in records(tmp_path / "cars.jsonl"))
+
+
+def test_the_planners_examples_run_as_printed(tmp_path):
+    assert follow(["docs/planner.md"], tmp_path) == 2
+    (program,) = re.findall(r"```python\n(.*?)```", (DOCS / "planner.md").read_text(), re.DOTALL)
+    exec(program, {})
+
+
+@pytest.mark.skipif(not shutil.which("cmake") or not shutil.which("pkg-config"), reason="no CMake")
+def test_the_c_example_links_as_printed(tmp_path):
+    assert follow(["docs/firmware.md"], tmp_path) == 2
+    assert os.access(tmp_path / "camera", os.X_OK)
+
+
+def test_the_tutorials_programs_are_those_of_the_examples():
+    tutorial = (DOCS / "tutorial.md").read_text(encoding="utf-8")
     examples = "\n".join(path.read_text() for path in (ROOT / "examples").glob("*.py"))
     functions = re.findall(r"(?:@edge[^\n]*\n)(?:def|class) .*?(?=\n\n\n|```)", tutorial, re.DOTALL)
     assert len(functions) >= 5
@@ -51,9 +111,7 @@ def test_the_tutorials_programs_are_those_of_the_examples() -> None:
         assert function.strip() in examples
 
 
-def test_the_contracts_table_of_operators_is_the_api() -> None:
-    import edgesdk
-
+def test_the_table_of_operators_is_the_api():
     classes = {
         "camera": edgesdk.Camera,
         "frames": edgesdk.Frames,
@@ -61,8 +119,8 @@ def test_the_contracts_table_of_operators_is_the_api() -> None:
         "tracks": edgesdk.TrackStream,
         "stream": edgesdk.Stream,
     }
-    text = (ROOT / "docs" / "contract.md").read_text(encoding="utf-8")
-    table = text[text.index("| written | gives |") :].partition("\n\n")[0]
+    text = (DOCS / "operators.md").read_text(encoding="utf-8")
+    table = text[text.index("| Operator | Returns |") :].partition("\n\n")[0]
     listed = re.findall(r"`(\w+)\.(\w+)\(([^)]*)\)`", table)
     for kind, name, written in listed:
         parameters = inspect.signature(getattr(classes[kind], name)).parameters
@@ -70,9 +128,9 @@ def test_the_contracts_table_of_operators_is_the_api() -> None:
         own = ["self", "others", "params"]
         assert [w for w in said if w != "..."] == [p for p in parameters if p not in own], name
     public = {
-        (name, member)
-        for name, kind in classes.items()
+        member
+        for kind in classes.values()
         for member, value in vars(kind).items()
         if inspect.isfunction(value) and not member.startswith("_")
     }
-    assert {name for _, name, _ in listed} == {member for _, member in public}
+    assert {name for _, name, _ in listed} == public

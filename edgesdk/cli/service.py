@@ -78,7 +78,7 @@ def check_installable() -> None:
     if not Path("/run/systemd/system").is_dir():
         raise UsageError(
             "systemd does not run on this machine, so --install is not available; run the "
-            "command without it (for containers, see the compose file in docs/serve.md)"
+            "command without it (for containers, see the compose file in docs/agent.md)"
         )
     if os.environ.get("SUDO_USER"):
         raise UsageError(

@@ -99,13 +99,11 @@ def test_a_pipe_is_not_waited_for_when_it_is_read_again(tmp_path):
         load_config(tmp_path / "pipe", again=True)
 
 
-def test_the_example_in_the_contract_is_valid():
-    text = (Path(__file__).parents[2] / "docs" / "contract.md").read_text()
-    section = text.split("## The configuration file")[1]
-    example = section.split("```toml\n")[1].split("```")[0]
-    config = parse_config(example)
+def test_the_example_in_the_manual_is_valid():
+    text = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
+    config = parse_config(text.split("```toml\n")[1].split("```")[0])
     assert config.cameras["door"].slots == 4
-    assert config.apps["people"].deadline == 500_000_000
+    assert config.apps["people"].cameras == ("door",)
 
 
 @pytest.mark.parametrize(
@@ -171,12 +169,12 @@ def test_the_example_in_the_contract_is_valid():
         (
             "[cluster]\nbundle = 'b'\nlisten = '0.0.0.0'",
             'node.toml:3: cluster.listen = "0.0.0.0": expected HOST:PORT, such as "0.0.0.0:7440"; '
-            "nodes talk over IPv4 only",
+            "IPv4 only",
         ),
         (
             "[cluster]\nbundle = 'b'\nseeds = ['[::1]:7440']",
             'node.toml:3: cluster.seeds[0] = "[::1]:7440": expected HOST:PORT, such as '
-            '"0.0.0.0:7440"; nodes talk over IPv4 only',
+            '"0.0.0.0:7440"; IPv4 only',
         ),
         (
             "[cluster]\nbundle = 'b'\nseeds = ['a:1', 'b:65536']",

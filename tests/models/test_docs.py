@@ -1,4 +1,4 @@
-"""docs/models.md: each of its cards loads, and every key is there."""
+"""Every card in docs/model-cards.md loads, and every key is documented."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from edgesdk import toml
 from edgesdk.models import load_card
 from edgesdk.models.card_schema import Anchors, Decode, InputTensor, Variant
 
-TEXT = (Path(__file__).parents[2] / "docs" / "models.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs" / "model-cards.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)
 CARDS = [b for b in BLOCKS if b.startswith("schema")]
 PARTS = [b for b in BLOCKS if not b.startswith("schema")]
@@ -43,7 +43,7 @@ def test_every_kind_of_decoding_has_an_example() -> None:
     # raw is the default of its task
     assert kinds - shown == {"raw"}
     for kind in kinds:
-        assert f"#### `{kind}`" in TEXT
+        assert f"### `{kind}`" in TEXT
 
 
 @pytest.mark.parametrize("table", [InputTensor, Variant, Anchors, *get_args(Decode)])

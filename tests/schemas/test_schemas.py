@@ -42,7 +42,7 @@ def test_the_schemas_in_docs_are_those_of_the_types(tmp_path):
     assert main([str(tmp_path)]) == 0
     made = {file.name: file.read_text() for file in tmp_path.iterdir()}
     stored = {file.name: file.read_text() for file in SCHEMAS.iterdir()}
-    assert made == stored, "run: python -m edgesdk.schemas docs/schemas"
+    assert made == stored, "run: python docs/tools/generate.py"
 
 
 @pytest.mark.parametrize("name", DOCUMENTS)
@@ -152,19 +152,18 @@ def without_required(part):
 
 
 @pytest.mark.parametrize(
-    ("heading", "name"), [("## A result record", "result"), ("### The counts", "run")]
+    ("heading", "name"), [("# Result records", "result"), ("## Run summary", "run")]
 )
-def test_the_examples_in_the_contract_obey(heading, name):
-    text = (ROOT / "docs" / "contract.md").read_text()
+def test_the_examples_in_the_manual_obey(heading, name):
+    text = (ROOT / "docs" / "results.md").read_text()
     example = json.loads(text.split(heading)[1].split("```json\n")[1].split("```")[0])
     made = schema(name)
     jsonschema.Draft202012Validator(without_required(made)).validate(example)
     assert example.keys() <= made["properties"].keys()
 
 
-def test_the_configuration_in_the_contract_obeys():
-    text = (ROOT / "docs" / "contract.md").read_text()
-    config = text.split("## The configuration file")[1].split("```toml\n")[1].split("```")[0]
+def test_the_example_configuration_obeys():
+    config = (ROOT / "examples" / "agent" / "node.toml").read_text()
     check("config", msgspec.json.encode(toml.loads(config)))
 
 
