@@ -59,7 +59,7 @@ __all__ = [
 
 
 class EdgeError(Exception):
-    """Is the base class of all edgesdk exceptions."""
+    """The base class of all edgesdk exceptions."""
 
     exit_code = 1
 

@@ -229,7 +229,7 @@ class PreviewFrame:
 
 
 class Preview(Protocol):
-    """Is a live preview of one camera. The runtime retains the newest result until
+    """A live preview of one camera. The runtime retains the newest result until
     :meth:`close`.
     """
 

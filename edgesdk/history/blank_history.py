@@ -8,7 +8,7 @@ from edgesdk.sinks import Sink
 
 
 class BlankHistory:
-    """Is a :class:`~edgesdk.runtime.pipeline.FrameHistory` that stores nothing, for subclassing."""
+    """A :class:`~edgesdk.runtime.pipeline.FrameHistory` that stores nothing, for subclassing."""
 
     sink: Sink | None = None
 

@@ -286,7 +286,7 @@ def packed_frames(file: Path) -> Iterator[tuple[tuple[int, int], int]]:
 
 
 class _Question(msgspec.Struct):
-    """Is a request to the query process: *sql*, or detection counts per *step_ns* since
+    """A request to the query process: *sql*, or detection counts per *step_ns* since
     *start_ns*.
     """
 

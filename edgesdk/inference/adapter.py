@@ -46,7 +46,7 @@ _NO_MEMORY = re.compile(r"bad_alloc|failed to allocate|allocation failed", re.I)
 
 
 class PackageBackend(BaseBackend):
-    """Is the base class of backends whose runtime is a Python package.
+    """The base class of backends whose runtime is a Python package.
 
     *title* is the runtime's display name and *package* its pip name. *lacking* holds patterns whose
     first group extracts unsupported operators from the runtime's messages.
@@ -178,7 +178,7 @@ def open_batches(options: LoadOptions, open_one: Callable[[int], M]) -> dict[int
 
 
 class CompilerBackend(PackageBackend, Generic[M]):
-    """Is the base class of backends that compile a model once per batch size and cache the result.
+    """The base class of backends that compile a model once per batch size and cache the result.
 
     A subclass implements ``compiler``, ``write``, ``read`` and ``traits``. Its ``load`` calls
     :meth:`open`.

@@ -386,7 +386,7 @@ class Backend(Protocol):
 
 
 class BaseBackend(ABC):
-    """Is the base class of backends that open a model file directly, without ahead-of-time
+    """The base class of backends that open a model file directly, without ahead-of-time
     compilation.
 
     A subclass sets *name* and the file *suffixes*, and implements ``probe``, ``devices`` and

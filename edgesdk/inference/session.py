@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 
 
 class CheckedSession(ABC):
-    """Is a session base class that validates inputs, limits concurrency to *parallel*, counts
+    """A session base class that validates inputs, limits concurrency to *parallel*, counts
     inferences and unloads once.
 
     A backend implements ``_run`` and ``_release``. Submitted inferences run on one thread, started

@@ -173,7 +173,7 @@ class WorkerSession(CheckedSession):
 
 
 class WorkerBackend(BaseBackend):
-    """Is the base class of backends that run all models of a device in one worker process.
+    """The base class of backends that run all models of a device in one worker process.
     Thread-safe.
 
     The worker calls these functions in the subclass's module:

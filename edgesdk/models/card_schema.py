@@ -49,7 +49,7 @@ Columns = Literal[
 
 
 class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Is a table of a card. Unknown keys are errors."""
+    """A table of a card. Unknown keys are errors."""
 
 
 class PackageSource(_Table, frozen=True):

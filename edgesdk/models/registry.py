@@ -469,7 +469,7 @@ _known: dict[tuple[Path, Path | None], tuple[list[Path], list[object], ModelCard
 
 
 def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
-    """Is a cached :func:`~edgesdk.models.card.load_card`. Thread-safe.
+    """A cached :func:`~edgesdk.models.card.load_card`. Thread-safe.
 
     It returns the same object while the card and the files that it names are unchanged. Reading a
     card takes 2 ms, and finding one among a thousand reads them all.

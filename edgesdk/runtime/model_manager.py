@@ -38,7 +38,7 @@ Loaded = Callable[["LoadedModel | EdgeError"], None]
 
 
 def no_progress(what: str, part: float | None) -> None:
-    """Is a :data:`Progress` callback that does nothing."""
+    """A :data:`Progress` callback that does nothing."""
 
 
 def open_sessions(registry: ModelRegistry, config: NodeConfig, *, parallel: int = 1) -> ModelLoader:

@@ -309,7 +309,7 @@ def _before(graph: StageGraph, index: int) -> set[int]:
 
 
 class Mark(Enum):
-    """Is a placeholder for a stage value that is not available."""
+    """A placeholder for a stage value that is not available."""
 
     RUNNING = "running"
     GONE = "gone"  # pixels that were released to the ring

@@ -329,7 +329,7 @@ def _noise(height: Floats, scale: float, aspect: float) -> Floats:
 
 @dataclass
 class BoxFilter:
-    """Is a constant-velocity Kalman filter of centre, aspect and height for *n* boxes, one per row.
+    """A constant-velocity Kalman filter of centre, aspect and height for *n* boxes, one per row.
 
     The filter of DeepSORT (Wojke et al., 2017) that ByteTrack uses: state x, y, a = w/h, h and
     their velocities. Its motion, its measurement and its noises never mix two of the four

@@ -25,7 +25,7 @@ W = TypeVar("W")
 
 
 class UnknownOperator(GraphError, AttributeError):
-    """Is also an AttributeError, so that hasattr and copy work on streams."""
+    """Also an AttributeError, so that hasattr and copy work on streams."""
 
 
 class Stream(Generic[V]):
