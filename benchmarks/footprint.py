@@ -58,13 +58,11 @@ def size(frame):
 
 def import_seconds() -> float:
     # `import edgesdk` alone is a lazy stub.
-    code = (
-        "import time; t = time.monotonic(); from edgesdk import Node; print(time.monotonic() - t)"
-    )
+    code = "from time import time; t = time(); import edgesdk.runtime.node; print(time() - t)"
     times = []
     for _ in range(7):
         done = subprocess.run(
-            [sys.executable, "-c", code], capture_output=True, text=True, check=True
+            [sys.executable, "-I", "-c", code], capture_output=True, text=True, check=True
         )
         times.append(float(done.stdout))
     return statistics.median(times)

@@ -66,7 +66,7 @@ def yolo() -> bytes:
 def node_files(folder: Path, model: bytes) -> None:
     """Gives each host an emulated accelerator, in the part of its ``node.toml`` that is its own."""
     models = FrigateModels(ModelRegistry(folder / "names"))
-    models.keep("yolo.onnx", model)
+    models.keep("yolo.onnx", models.store("yolo.onnx", model))
     form = InputForm("yologeneric", SIDE, SIDE, True, "float32", 255)
     card = models.card("yolo.onnx", form).name
     for host, (device, base) in BOXES.items():
