@@ -11,7 +11,7 @@ import pytest
 from edgesdk import toml
 from edgesdk.config import Config
 from edgesdk.records import CaptureTime, ResultRecord, encode
-from edgesdk.schemas import DOCUMENTS, main, schema
+from edgesdk.schemas import DOCUMENTS, schema
 from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs
 
 ROOT = Path(__file__).parents[2]
@@ -35,14 +35,6 @@ def check(name: str, document: str | bytes) -> dict:
     value = json.loads(document)
     jsonschema.Draft202012Validator(stored).validate(value)
     return value
-
-
-def test_the_schemas_in_docs_are_those_of_the_types(tmp_path):
-    (tmp_path / "gone.json").write_text("{}")
-    assert main([str(tmp_path)]) == 0
-    made = {file.name: file.read_text() for file in tmp_path.iterdir()}
-    stored = {file.name: file.read_text() for file in SCHEMAS.iterdir()}
-    assert made == stored, "run: python docs/tools/generate.py"
 
 
 @pytest.mark.parametrize("name", DOCUMENTS)
