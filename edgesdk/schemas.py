@@ -1,6 +1,6 @@
 """Generates the JSON Schemas (draft 2020-12) of six documents from their Python types.
 
-``python -m edgesdk.schemas docs/schemas`` writes one file per document.
+``python -m edgesdk.schemas FOLDER`` writes one file per document; docs/tools/generate.py calls it.
 """
 
 from __future__ import annotations
