@@ -216,6 +216,9 @@ class Sink:
             delivery = DeliveryReport(away=WriterUnavailable(f"{type(error).__name__}: {error}"))
         if len(delivery.done) + len(delivery.refused) < len(entries) and delivery.away is None:
             delivery.away = WriterUnavailable("the receiver did not acknowledge every record")
+        # Before the records leave the outbox: flush() may return as soon as they have.
+        for reason in set(delivery.refused.values()):
+            self._tell(f"permanently rejected and discarded: {reason}")
         delivered = self._outbox.remove(delivery.done)
         refused = self._outbox.remove(delivery.refused)
         with self._empty:
@@ -229,8 +232,6 @@ class Sink:
             if delivered and delivery.away is None and not delivery.refused:
                 self._last_error = None
             self._empty.notify_all()
-        for reason in set(delivery.refused.values()):
-            self._tell(f"permanently rejected and discarded: {reason}")
         return delivery
 
     def _pause(self, failures: int, away: WriterUnavailable) -> None:

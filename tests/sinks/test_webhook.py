@@ -62,7 +62,8 @@ def test_what_the_server_refuses_for_good_is_found_discarded_and_counted(
     assert sorted(receiver.sequences) == [n for n in range(32) if n not in (7, 31)]
     stats = sink.stats()
     assert (stats.delivered, stats.discarded, stats.pending) == (30, 2, 0)
-    assert "422" in caplog.text  # last_error is cleared if a delivery happens to follow
+    assert "422" in stats.last_error
+    assert "422" in caplog.text
 
 
 def test_a_server_that_refuses_everything_is_logged_once_not_for_each_record(
