@@ -23,6 +23,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import InputMismatch
 from edgesdk.inference import Quantisation
 from edgesdk.models.card import layout_of, size_of
@@ -144,7 +145,7 @@ class ResizedImage(NamedTuple):
     geometry: Geometry
 
 
-Image = tuple[NDArray[np.uint8], Any, Any] | ResizedImage
+Image = tuple[NDArray[np.uint8] | YuvImage, Any, Any] | ResizedImage
 
 
 class ImageEncoder:
@@ -242,12 +243,14 @@ class ImageEncoder:
                 f"an image {image.shape} of {image.dtype} does not fit an input {expected} of uint8"
             )
 
-    def _resize(self, image: tuple[NDArray[np.uint8], Any, Any], target: NDArray[Any]) -> Geometry:
+    def _resize(self, image: tuple[Any, Any, Any], target: NDArray[Any]) -> Geometry:
         """Writes *image*, in the model's colour and size, into *target* ``[height, width,
         channels]``; returns where it lies in its frame."""
         pixels, colour, box = image
         colour = getattr(colour, "name", colour)
-        if colour in _TO_BGR:
+        if isinstance(pixels, YuvImage):
+            pixels, colour = pixels.to_bgr(), "BGR"
+        elif colour in _TO_BGR:
             pixels, colour = _u8(cv2.cvtColor(pixels, _TO_BGR[colour])), "BGR"
         elif colour not in ("BGR", "RGB", "GRAY"):
             raise ValueError(f"an image is BGR, RGB, GRAY, NV12 or I420, not {colour}")
