@@ -184,7 +184,7 @@ def run_noted(folder: Path) -> None:
     gc.disable()  # as the console script does, and the next line
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from edgesdk.balance import CancelGroup, DropGroup, RunLocally, SendGroup
-    from edgesdk.cli.agent import Service, run_agent
+    from edgesdk.cli.agent import run_agent
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.offload import OffloadClient
 
@@ -229,14 +229,7 @@ def run_noted(folder: Path) -> None:
     before(Member, "finished", lambda group, wire_ns: note("finished", group))
     before(Member, "failed", lambda group, why: note("failed", group, why))
     before(Member, "_joined", lambda peer: note("joined", peer.number))
-    start = Service.start
-
-    def ready(self: Service) -> None:
-        start(self)
-        note("ready")
-
-    Service.start = ready  # type: ignore[method-assign]
-    run_agent(folder / "node.toml")
+    run_agent(folder / "node.toml", started=lambda agent: note("ready"))
 
 
 class Scene:

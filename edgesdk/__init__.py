@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 __version__ = "0.1.0"
 
 if TYPE_CHECKING:
+    from edgesdk.assembly import RunningNode, check_node, start_node
     from edgesdk.errors import EdgeError, GraphError
     from edgesdk.graph import (
         Application,
@@ -72,17 +73,21 @@ __all__ = [
     "Plan",
     "RawOutputs",
     "RawStream",
+    "RunningNode",
     "Stream",
     "TrackStream",
     "__version__",
     "app",
+    "check_node",
     "compile_applications",
     "ground_plane",
     "load_application",
     "operator",
+    "start_node",
 ]
 
 _HOMES = {
+    "edgesdk.assembly": ("RunningNode", "check_node", "start_node"),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (
         *("Classification", "Detections", "Embedding", "Measurement", "Picture", "RawOutputs"),

@@ -66,6 +66,13 @@ DEPRECATED = {
     "edgesdk sim --zones": "edgesdk.sim.fleet_day_policies.day_report",
 }
 
+MOVED = {
+    "edgesdk.cli.agent": ("edgesdk.assembly.member",),
+    "edgesdk.cli.run": ("edgesdk.assembly.history",),
+    "edgesdk.cli.web_ui": ("edgesdk.assembly.web_ui",),
+}
+"""For each module that has lost names, or has moved as a whole, the modules that have them now."""
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -118,6 +125,21 @@ def module_attribute(module: str, name: str) -> Any:
     warn(old)
     home, _, new = DEPRECATED[old].rpartition(".")
     return getattr(importlib.import_module(home), new)
+
+
+def moved(module: str) -> None:
+    """Keeps the names that have left *module*, a key of :data:`MOVED`, importable from it."""
+
+    def find(name: str) -> Any:
+        for home in () if name.startswith("__") else MOVED[module]:
+            found = vars(importlib.import_module(home))
+            if name in found:
+                text = f"{module}.{name} is deprecated; use {home}.{name}"
+                warnings.warn(text, DeprecationWarning, stacklevel=_caller()[1])
+                return found[name]
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    vars(sys.modules[module])["__getattr__"] = find
 
 
 def attribute(name: str) -> Any:

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[1]
 # What each part may import of edgesdk.
 BASE = {"errors", "values", "redaction", "records", "core"}
 BASE |= {"durations", "files", "toml"}  # these know of nothing
-BASE |= {"deprecated", "stores"}
+BASE |= {"deprecated", "stores", "verbs"}
 SURFACES = {"cli", "schemas", "__init__"}  # these may import all
 ALLOWED = {
     "deprecated": set(),
@@ -24,6 +24,7 @@ ALLOWED = {
     "redaction": set(),
     "durations": set(),
     "files": set(),
+    "verbs": set(),
     "toml": {"errors", "redaction"},
     "records": {"errors", "redaction"},
     "log": {"redaction"},
@@ -59,6 +60,20 @@ ALLOWED = {
     "portal": BASE
     | {"capture", "graph", "inference", "models"}
     | {"cluster", "planner", "programs", "provision", "scripts", "web"},
+    "host": BASE | {"config", "inference", "runtime"},
+    "assembly": BASE
+    | {"inference"}
+    | {
+        "cluster",
+        "config",
+        "graph",
+        "history",
+        "integrations",
+        "models",
+        "runtime",
+        "sinks",
+        "web",
+    },
     "testing": BASE | {"inference"},
 }
 HEAVY = ("av", "cv2", "openvino", "onnxruntime", "ai_edge_litert", "starlette", "uvicorn", "typer")

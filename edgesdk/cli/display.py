@@ -18,12 +18,12 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 from rich.text import Text
 
-from edgesdk.cli.interrupts import in_background, interrupts
+from edgesdk.cli.interrupts import interrupts
 from edgesdk.records import CameraFrames, Check, RunSummary, print_line
 from edgesdk.snapshot import CameraView, NodeSnapshot
 
 if TYPE_CHECKING:
-    from edgesdk.runtime import Node
+    from edgesdk.assembly import RunningNode
 
 _REFRESH_S = 0.25
 _SAY_S = 10.0
@@ -197,32 +197,14 @@ def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:.0f} ms"
 
 
-def run_until_done(node: Node, *, duration: float | None, quiet: bool) -> None:
-    """Starts *node*, waits for its end, *duration* seconds or a signal, and stops it.
+def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> None:
+    """Shows a node until it ends, *duration* seconds have passed, or a signal arrives.
 
-    Shows a table on standard error while it runs, where that is a terminal and *quiet* is false.
+    The table is on standard error, where that is a terminal and *quiet* is false.
     """
-    with progress_display(quiet) as tell:
-        started = in_background(lambda: node.start(tell, interrupts.asked))
-    try:
-        if started:
-            show_node(node, duration=duration, quiet=quiet)
-    finally:
-        if not interrupts.left_behind:
-            node.stop()
-
-
-def show_node(node: Node, *, duration: float | None, quiet: bool) -> None:
-    """Shows a started *node* until it ends, *duration* seconds have passed, or a signal came."""
     with ExitStack() as stack:
-        web = node.config.web.listen
-        if web:
-            from edgesdk.cli.web_ui import web_server
-
-            server = web_server(node, web)
-            server.start()
-            stack.callback(server.close)
-            console.print(f"metrics, health and previews: {server.url}")
+        if running.url:
+            console.print(f"metrics, health and previews: {running.url}")
         rates = FrameRates()
         live: Live | None = None
         if not quiet and console.is_terminal:
@@ -234,10 +216,10 @@ def show_node(node: Node, *, duration: float | None, quiet: bool) -> None:
         end = None if duration is None else time.monotonic() + duration
         while not interrupts.asked.is_set():
             left = _REFRESH_S if end is None else end - time.monotonic()
-            if left <= 0 or node.wait(min(left, _REFRESH_S)):
+            if left <= 0 or running.wait(min(left, _REFRESH_S)):
                 break
             if live is not None:
-                now = node.snapshot()
+                now = running.node.snapshot()
                 rates.update(now)
                 live.update(render(now, rates), refresh=True)
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import sys
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from edgesdk import deprecated
 from edgesdk.cli.options import (
     Cameras,
     ConfigFile,
@@ -23,14 +24,13 @@ from edgesdk.cli.options import (
     duration_option,
 )
 from edgesdk.errors import CaptureError, SinkError, UsageError
+from edgesdk.host.status import publish_status
 
 if TYPE_CHECKING:
+    from edgesdk.assembly import RunningNode
     from edgesdk.config import Config
     from edgesdk.graph import Application
     from edgesdk.records import DemoSummary, RunSummary
-    from edgesdk.runtime import Node
-    from edgesdk.runtime.pipeline import FrameHistory
-    from edgesdk.snapshot import PastView
 
 
 def run(
@@ -95,7 +95,7 @@ def run(
       edgesdk run people.py:people --camera door=rtsp://192.168.1.20/stream1
       edgesdk run people.py:people --from 1d --history recordings
     """
-    from edgesdk.cli.display import NOTHING, run_until_done, summary_lines
+    from edgesdk.cli.display import NOTHING, progress_display, show_node, summary_lines
     from edgesdk.cli.interrupts import in_background, interrupts
     from edgesdk.log import log_to_stderr
     from edgesdk.records import print_line
@@ -128,28 +128,37 @@ def run(
         raise UsageError(f"{given} go with --from: add --from TIME")
     else:
         named = named_cameras(camera or ())
-        made: list[Node] = []
+        made: list[RunningNode] = []
 
-        def make() -> None:
+        def start() -> None:
             # Runs in the background: imports take seconds on a cold disk, and user code runs here.
-            from edgesdk.runtime import Node
+            from edgesdk.assembly import start_node
 
-            remembers = history_of(settings)
             made.append(
-                Node(
+                start_node(
+                    settings,
                     _at_rate(apps or (), fps),
                     named,
-                    config=with_cameras(settings, chosen_cameras(settings, {})),
                     out=out,
                     frames=frames,
-                    history=remembers,
+                    standing=False,
+                    buffer_results=False,
+                    folder=None if config is None else config.parent,
+                    progress=tell,
+                    cancel=interrupts.asked,
                 )
             )
 
-        summary = NOTHING
-        if in_background(make):
-            run_until_done(made[0], duration=duration, quiet=as_json)
-            summary = made[0].summary()
+        try:
+            with progress_display(as_json) as tell:
+                started = in_background(start)
+            if started:
+                publish_status(made[0].url)
+                show_node(made[0], duration=duration, quiet=as_json)
+        finally:
+            if made and not interrupts.left_behind:
+                made[0].close()
+        summary = made[0].summary() if made else NOTHING
     if as_json:
         print_line(summary)
     else:
@@ -167,43 +176,6 @@ def _at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any
     from edgesdk.graph import load_application
 
     return [load_application(app).at_rate(fps) for app in apps]
-
-
-def history_of(config: Config) -> FrameHistory | None:
-    """Opens the node's history. Returns None, without importing it, if history is disabled."""
-    if config.history is None:
-        return None
-    from edgesdk.history.node_history import open_history
-
-    return open_history(config)
-
-
-def chosen_cameras(
-    config: Config, before: Mapping[str, tuple[str, ...]]
-) -> dict[str, tuple[str, ...]]:
-    """Returns the cameras that each application's ``where`` query selects."""
-    if all(app.where is None for app in config.apps.values()):
-        return {}
-    from edgesdk.history.criteria import choose_cameras
-
-    return choose_cameras(config, before)
-
-
-def with_cameras(config: Config, chosen: Mapping[str, tuple[str, ...]]) -> Config:
-    """Returns *config* with the *chosen* cameras for the applications that are named there."""
-    from msgspec.structs import replace
-
-    named = {name: replace(config.apps[name], cameras=cameras) for name, cameras in chosen.items()}
-    return replace(config, apps={**config.apps, **named})
-
-
-def past_of(node: Node) -> PastView | None:
-    """Returns the recordings view for the web UI, or None if history is disabled."""
-    if node.config.history is None:
-        return None
-    from edgesdk.history.page import PastPage
-
-    return PastPage(Path(node.config.history.path), lambda: node.plan)
 
 
 def check_seen(summary: RunSummary) -> None:
@@ -282,3 +254,6 @@ def run_settings(
         listen = msgspec.structs.replace(settings.web, listen=ListenAddress(web))
         settings = msgspec.structs.replace(settings, web=listen)
     return settings
+
+
+deprecated.moved(__name__)

@@ -108,7 +108,7 @@ def _run(task: Task) -> None:
         ended.set()
 
     threading.Thread(target=wait_for_the_end, daemon=True).start()
-    with Node(apps, task.cameras, config=config) as node:
+    with Node(apps, task.cameras, config=config, assembled=True) as node:
         while not ended.wait(0.05):
             seen = node.snapshot().cameras
             if all(camera.frames and camera.width for camera in seen.values()):

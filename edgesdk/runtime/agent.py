@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -15,6 +15,7 @@ from edgesdk.capture import parse_source
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, Name, join_paths, read_value
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, ProgramError, SinkError, UsageError
 from edgesdk.files import write_atomically
+from edgesdk.graph import Application
 from edgesdk.runtime.inference_service import ClusterMember
 from edgesdk.runtime.model_manager import Progress, no_progress
 from edgesdk.runtime.node import Node
@@ -31,6 +32,7 @@ from edgesdk.runtime.pipeline import FrameHistory
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.stores import check_document
+from edgesdk.verbs import Verb
 
 _FILE = "assignment.json"
 _FORMAT = 1
@@ -198,7 +200,11 @@ class Agent:
     *load* reads the node's configuration, initially and at each :meth:`reload`, and raises
     ConfigError. *member* and *history* are factories for the :class:`Node` arguments of those
     names, called once with the configuration. *folder* is the base of relative paths in an
-    assignment. *out* is as in ``Node``, and overrides the file.
+    assignment. *out*, *apps*, *cameras*, *frames* and *assembled* are as in ``Node``. Unless it is
+    *standing*, or has a ``[cluster]`` or ``[serve]`` table, the node runs one fixed job.
+
+    Attributes:
+        on_reloaded: Called after each successful :meth:`reload`.
     """
 
     def __init__(
@@ -209,6 +215,11 @@ class Agent:
         history: Callable[[Config], FrameHistory | None] = lambda config: None,
         folder: Path | None = None,
         out: Path | None = None,
+        apps: Sequence[Application[Any] | str] = (),
+        cameras: Mapping[str, str] | None = None,
+        frames: int | None = None,
+        standing: bool = True,
+        assembled: bool = False,
     ) -> None:
         self._load = load
         self._folder = folder
@@ -218,13 +229,36 @@ class Agent:
         self._programs = ProgramStore(self._state / "programs")
         self._assigned = NodeAssignment()
         self._states: States = {}
-        self.node = Node(
-            config=self._own,
-            out=out,
-            member=member(self, self._own),
-            standing=True,
-            history=history(self._own),
-        )
+        self.on_reloaded: Callable[[], object] = lambda: None
+        self.standing = standing or self._own.cluster is not None or self._own.serve is not None
+        placer, stored = member(self, self._own), history(self._own)
+        try:
+            self.node = Node(
+                apps,
+                cameras,
+                config=self._own,
+                out=out,
+                frames=frames,
+                member=placer,
+                standing=self.standing,
+                history=stored,
+                assembled=assembled,
+            )
+        except BaseException:
+            if stored is not None:
+                stored.close()
+            raise
+
+    def verbs(self) -> dict[str, Verb]:
+        """Returns the requests by which administrators change what this node runs."""
+        return {
+            "assign": Verb(self.assign),
+            "reload": Verb(lambda body: self.reload()),
+            "state.take": Verb(self.take_states),
+            "state.give": Verb(self.give_states),
+            "program.put": Verb(self.put_program),
+            "results.read": Verb(self.read_results),
+        }
 
     def start(
         self, progress: Progress = no_progress, cancel: threading.Event | None = None
@@ -236,6 +270,8 @@ class Agent:
         """
         with self._lock:
             self.node.start(progress, cancel)
+            if not self.standing:
+                return
             try:
                 given = recall(self._state, self._folder, self._programs)
                 if given is not None:
@@ -260,6 +296,7 @@ class Agent:
             log.info("configuration reloaded: %s", found)
             if found.restart_needed:
                 log.warning("restart the agent to change: %s", ", ".join(found.restart_needed))
+            self.on_reloaded()
             return found
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:

@@ -54,6 +54,7 @@ from edgesdk.runtime.node_spec import (
     node_name,
     resolve,
     state_directory,
+    warn_unapplied,
 )
 from edgesdk.runtime.node_views import summarise, take_snapshot
 from edgesdk.runtime.operator_state import States
@@ -92,6 +93,9 @@ _SERIAL_HELD_NS = 10_000_000
 class Node(DeprecatedNodeMembers):
     """Runs applications on cameras until the streams end or :meth:`stop` is called.
 
+    This is the lower layer of :func:`edgesdk.start_node`. It does not apply ``[cluster]``,
+    ``[serve]``, ``[web]``, ``[history]``, ``keep`` or ``where``, and warns if they are set.
+
     Use it as a context manager, or call :meth:`start` and :meth:`stop`. Methods may be called from
     any thread. The constructor raises UsageError (GraphError, ConfigError). :meth:`start` also
     raises ModelError, BackendError, SinkError and AdmissionRefused. After the start, camera and
@@ -110,6 +114,7 @@ class Node(DeprecatedNodeMembers):
         standing: Allow the node to start without work and to be reconfigured with :meth:`apply`.
         history: Stores recordings, model outputs and results (see :mod:`edgesdk.history`). It is
             closed with the node.
+        assembled: The caller applies the rest of *config*, so no warning is logged.
         placer: Deprecated.
         device: Deprecated.
     """
@@ -128,6 +133,7 @@ class Node(DeprecatedNodeMembers):
         history: FrameHistory | None = None,
         placer: ClusterMember | None = None,
         device: EmulatedDevice | None = None,
+        assembled: bool = False,
     ) -> None:
         member = self._deprecated_arguments(member, placer, device)
         self._apps, self._uris = tuple(apps), dict(cameras or {})
@@ -135,6 +141,8 @@ class Node(DeprecatedNodeMembers):
         self._standing = standing
         self.spec = self._resolve(config or Config())
         self._began_with = config = self.spec.config
+        if not assembled:
+            warn_unapplied(config, member=member is not None, history=history is not None)
         self.name = node_name(config.node)
         self._on_result = on_result
         self._started_ns = 0

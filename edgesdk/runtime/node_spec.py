@@ -233,6 +233,26 @@ def resolve(
     return NodeSpec(config, every, sources, _applications(apps, config, every, standing), out)
 
 
+def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
+    """Logs the tables and keys of *config* that a bare ``Node`` ignores.
+
+    *member* and *history* tell whether the node was given those parts.
+    """
+    is_ignored = {
+        "[cluster]": config.cluster is not None and not member,
+        "[serve]": config.serve is not None,
+        "[web]": config.web.listen is not None,
+        "[history]": config.history is not None and not history,
+        **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},
+        **{f"apps.{name}.where": app.where is not None for name, app in config.apps.items()},
+    }
+    if ignored := [key for key, found in is_ignored.items() if found]:
+        log.warning(
+            "Node does not apply %s; use edgesdk.start_node to apply the whole configuration",
+            ", ".join(ignored),
+        )
+
+
 def compare(
     before: NodeSpec, after: NodeSpec, was: ExecutionPlan, now: ExecutionPlan, *, began_with: Config
 ) -> Changes:
@@ -295,7 +315,9 @@ def _restart_needed(before: Config, after: Config) -> list[str]:
         if getattr(before.node, field) != getattr(after.node, field)
     ]
     found += [
-        p for p in ("outbox", "cluster", "emulated") if getattr(before, p) != getattr(after, p)
+        p
+        for p in ("outbox", "cluster", "serve", "emulated")
+        if getattr(before, p) != getattr(after, p)
     ]
     if _history_path(before) != _history_path(after):
         # The periods of another folder are not applied to this one.

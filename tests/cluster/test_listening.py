@@ -12,7 +12,7 @@ import sys
 
 import pytest
 
-from edgesdk.cli.agent import member_of
+from edgesdk.assembly.member import member_of
 from edgesdk.cluster.transport import Transport
 from edgesdk.config import parse_config
 from edgesdk.errors import BundleError, UsageError

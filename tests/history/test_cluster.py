@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import typer
 
-from edgesdk.cli.agent import member_of
+from edgesdk.assembly.member import member_of
 from edgesdk.cli.ask_cluster import ClusterNodes
 from edgesdk.cli.forget import forget
 from edgesdk.cli.history import query

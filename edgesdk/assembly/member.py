@@ -1,0 +1,75 @@
+"""Creates a node's cluster member, with the verbs that each package supplies."""
+
+from __future__ import annotations
+
+import zlib
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from edgesdk.errors import BundleError
+from edgesdk.runtime.node_spec import state_directory
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.pki import Credentials
+    from edgesdk.config import ClusterConfig, Config
+    from edgesdk.runtime.agent import Agent
+
+
+def member_of(agent: Agent, config: Config, closing: ExitStack | None = None) -> Member | None:
+    """Creates the node's cluster member; None without a [cluster] table. Raises BundleError.
+
+    closing: receives what must be closed when the node stops.
+    """
+    if config.cluster is None:
+        return None
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.roster import Roster
+    from edgesdk.cluster.verbs import handler_of, invitation_verbs, membership_verbs
+    from edgesdk.history.verbs import history_verbs
+
+    credentials = node_credentials(config.cluster)
+    roster = Roster(state_directory(config.node), credentials)
+    verbs = {
+        **agent.verbs(),
+        **history_verbs(config, lambda: agent.node),
+        **membership_verbs(roster, lambda: member.peers()),
+    }
+    if config.serve is not None and config.serve.authority is not None:
+        verbs |= invitation_verbs(config.serve.authority, credentials, config.cluster.listen)
+    for verb in verbs.values():
+        if closing is not None and verb.close is not None:
+            closing.callback(verb.close)
+    member: Member = Member(
+        config.cluster,
+        credentials,
+        slots=8 if config.emulated is None else config.emulated.residents,
+        service_class=_service_class(config),
+        verbs={name: handler_of(verb) for name, verb in verbs.items()},
+    )
+    member.on_joined = roster.note
+    return member
+
+
+def node_credentials(cluster: ClusterConfig) -> Credentials:
+    """Loads the node's bundle. Raises BundleError, also for an administrator's bundle."""
+    from edgesdk.cluster.pki import Credentials
+
+    credentials = Credentials.load(cluster.bundle)
+    if credentials.role != "node":
+        raise BundleError(
+            f"{cluster.bundle}: this is the bundle of an operator, which administers the "
+            "whole cluster and must not be used by a node; create a node bundle with: edgesdk "
+            "cluster add NAME"
+        )
+    return credentials
+
+
+def _service_class(config: Config) -> int:
+    """Returns a hash of the accelerator or CPU name, 1 to 255. Nodes of equal speed share it."""
+    from edgesdk.inference.host import cores, processor
+
+    words = f"{processor()} {config.node.threads or cores()}"
+    if config.emulated is not None:
+        words = f"emulated {config.emulated.name}"
+    return 1 + zlib.crc32(words.encode()) % 255

@@ -1,0 +1,65 @@
+"""Buffers a node's result records for a Python program to iterate over."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from edgesdk.config import OutboxConfig
+from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink
+from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.05
+
+
+class ResultBuffer(Sink):
+    """A sink that is never started: records wait in its outbox, in memory, until :meth:`read` takes
+    them. Beyond *limits*, the oldest are discarded. Thread-safe.
+    """
+
+    def __init__(self, limits: OutboxConfig) -> None:
+        outbox = Outbox(OutboxLimits(records=limits.records, bytes=limits.megabytes << 20))
+        super().__init__("results()", _NoWriter(), outbox)
+        self._reading = threading.Lock()
+        self._warned = False
+
+    def read(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
+        """Yields each record once, oldest first, until none is left and *ended* returns true."""
+        while True:
+            entry = self._take()
+            # Take again: the last records may have arrived between the two calls.
+            if entry is None and ended() and (entry := self._take()) is None:
+                return
+            if entry is None:
+                self._outbox.wait(_POLL_S)
+            else:
+                yield msgspec.json.decode(entry.payload)
+
+    def _take(self) -> OutboxEntry | None:
+        with self._reading:
+            if not self._warned and (discarded := self._outbox.counts().discarded):
+                self._warned = True
+                log.warning(
+                    "results() is behind, and the %d oldest records were discarded; read faster, "
+                    "or raise records and megabytes in [outbox]",
+                    discarded,
+                )
+            # A full outbox may discard the entry meanwhile; it has then been counted as lost.
+            while entries := self._outbox.peek(1, 0):
+                if self._outbox.remove([entries[0].sequence]):
+                    return entries[0]
+        return None
+
+
+class _NoWriter(RecordWriter):
+    kind = "callback"  # like a callback's, these records do not outlive the process
+    target = "results()"
+
+    def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
+        return DeliveryReport()

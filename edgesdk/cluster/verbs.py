@@ -1,0 +1,52 @@
+"""The requests about membership that a node answers, and the adapter from verbs to handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from msgspec import to_builtins
+
+from edgesdk.cluster.discovery import address_for_others, parse_address
+from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.roster import Roster
+from edgesdk.cluster.transport import BOTH_ROLES, Handler, Peer
+from edgesdk.verbs import Verb
+
+
+def handler_of(verb: Verb) -> Handler:
+    """Returns the transport's handler for *verb*."""
+    options: dict[str, Any] = {"roles": BOTH_ROLES} if verb.for_nodes else {}
+    if verb.most_bytes is not None:
+        options["most_bytes"] = verb.most_bytes
+    return Handler(
+        lambda caller, body: to_builtins(verb.answer(body), builtin_types=(bytes,)), **options
+    )
+
+
+def membership_verbs(roster: Roster, peers: Callable[[], Iterable[Peer]]) -> dict[str, Verb]:
+    """Returns the verbs that list the connected *peers*, and every node that was ever seen."""
+    return {
+        "history.members": Verb(
+            lambda body: [(peer.node_id, *peer.address) for peer in peers()], for_nodes=True
+        ),
+        "roster": Verb(lambda body: roster.members()),
+    }
+
+
+def invitation_verbs(authority: str, credentials: Credentials, listen: str) -> dict[str, Verb]:
+    """Returns the verb that issues join tokens, for a node that holds the folder *authority* and
+    listens on *listen*. Raises BundleError."""
+    from edgesdk.cluster.join import JoinServer
+    from edgesdk.cluster.pki_authority import Authority
+
+    host, port = parse_address(listen)
+    server = JoinServer(
+        Authority(authority),
+        credentials,
+        # Resolved late: a booting host may have no address yet.
+        host=lambda: address_for_others(host),
+        port=port % 65535 + 1,  # A fixed port can be opened in a firewall.
+        seeds=lambda: [f"{address_for_others(host)}:{port}"],
+    )
+    return {"invite": Verb(lambda body: str(server.invite()), close=server.close)}

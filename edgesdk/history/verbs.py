@@ -1,0 +1,56 @@
+"""The requests about its history that a node answers.
+
+The handlers import their modules on first use, because most nodes never receive one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.verbs import Verb
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.history.fill import FillServer
+    from edgesdk.runtime import Node
+
+# Large enough for one minute of recorded video that a peer sends for processing.
+_FILL_BYTES = 64 << 20
+
+
+def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
+    """Returns the verbs of *node*. *config* is the one that it started with, because a new history
+    path requires a restart."""
+    root = None if config.history is None else config.history.path
+    filling = threading.Lock()
+
+    def query(body: Any) -> Any:
+        from edgesdk.history.questions import answer_query
+
+        return answer_query(root, body)
+
+    def forget(body: Any, dry_run: bool = False) -> Any:
+        from edgesdk.history.questions import answer_forget
+
+        return answer_forget(root, body, dry_run=dry_run)
+
+    @cache
+    def fill_server() -> FillServer:
+        from edgesdk.history.fill import FillServer
+
+        return FillServer(node)
+
+    def fill(body: Any) -> Any:
+        with filling:
+            server = fill_server()
+        return server.answer(body)
+
+    return {
+        "history.fill": Verb(fill, for_nodes=True, most_bytes=_FILL_BYTES),
+        "history.query": Verb(query),
+        "history.forget": Verb(forget),
+        "history.preview": Verb(partial(forget, dry_run=True)),
+    }

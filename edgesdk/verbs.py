@@ -1,0 +1,24 @@
+"""Describes a request that a node answers, so that a package can offer one without importing the
+cluster's transport."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+
+class Verb(NamedTuple):
+    """Answers one kind of request from the cluster.
+
+    Attributes:
+        answer: Takes the request's body, which is untrusted, and returns plain data or structs. An
+            EdgeError that it raises is sent to the caller. Called on any thread.
+        for_nodes: Other nodes may send it too, not only administrators.
+        most_bytes: The largest request, if the transport's default is too small.
+        close: Releases what the verb has opened, when the node stops.
+    """
+
+    answer: Callable[[Any], Any]
+    for_nodes: bool = False
+    most_bytes: int | None = None
+    close: Callable[[], object] | None = None
