@@ -18,7 +18,7 @@ from typing import Any
 
 import matplotlib as mpl
 
-from edgesdk.cli.demo_scenes import SCENES, film
+from edgesdk.demo.scenes import SCENES, film
 from edgesdk.models import ModelRegistry
 from edgesdk.planner.cam2 import Scenarios, builtin_scenarios
 from edgesdk.profiling import Profiler

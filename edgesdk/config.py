@@ -354,6 +354,29 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
     return config if directory is None else join_paths(config, directory)
 
 
+def format_config(config: Config) -> str:
+    """Returns *config* as the TOML that :func:`parse_config` reads, without default values."""
+    import tomlkit
+
+    return tomlkit.dumps({"schema": config.schema, **_plain(config)})
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, msgspec.Struct):
+        fields = msgspec.structs.fields(value)
+        defaults = {
+            one.name: one.default_factory() if callable(one.default_factory) else one.default
+            for one in fields
+        }
+        given = msgspec.structs.asdict(value)
+        return {name: _plain(one) for name, one in given.items() if one != defaults[name]}
+    if isinstance(value, dict):
+        return {name: _plain(one) for name, one in value.items()}
+    if isinstance(value, Duration):
+        return format_duration(value)
+    return list(value) if isinstance(value, tuple) else value
+
+
 def _warnings(config: Config) -> Iterator[str]:
     """Yields settings that are valid, and probably not what their author meant."""
     if config.cluster is not None and config.cluster.data is not None:

@@ -68,6 +68,20 @@ DEPRECATED = {
 
 MOVED = {
     "edgesdk.cli.agent": ("edgesdk.assembly.member",),
+    "edgesdk.cli.ask_cluster": ("edgesdk.cluster.broadcast", "edgesdk.cli.options"),
+    "edgesdk.cli.bench": ("edgesdk.profiling.bench",),
+    "edgesdk.cli.cluster": ("edgesdk.cluster.administration", "edgesdk.cli.member_table"),
+    "edgesdk.cli.demo_cluster": ("edgesdk.demo.cluster",),
+    "edgesdk.cli.demo_scenes": ("edgesdk.demo.scenes",),
+    "edgesdk.cli.doctor": ("edgesdk.diagnostics.machine",),
+    "edgesdk.cli.doctor_accelerators": ("edgesdk.diagnostics.accelerators",),
+    "edgesdk.cli.doctor_camera": ("edgesdk.diagnostics.camera", "edgesdk.cli.doctor"),
+    "edgesdk.cli.doctor_checks": ("edgesdk.diagnostics.system",),
+    "edgesdk.cli.manage": ("edgesdk.provision.manager", "edgesdk.provision.sources"),
+    "edgesdk.cli.past": ("edgesdk.history.spans", "edgesdk.assembly.reprocessing"),
+    "edgesdk.cli.plan": ("edgesdk.provision.plan_input",),
+    "edgesdk.cli.serve": ("edgesdk.integrations.pool_config", "edgesdk.integrations.pool_setup"),
+    "edgesdk.cli.service": ("edgesdk.host.service",),
     "edgesdk.cli.run": ("edgesdk.assembly.history",),
     "edgesdk.cli.web_ui": ("edgesdk.assembly.web_ui",),
 }

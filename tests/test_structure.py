@@ -2,7 +2,9 @@
 
 import ast
 import functools
+import graphlib
 import importlib.metadata
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -15,7 +17,7 @@ ROOT = Path(__file__).parents[1]
 BASE = {"errors", "values", "redaction", "records", "core"}
 BASE |= {"durations", "files", "toml"}  # these know of nothing
 BASE |= {"deprecated", "stores", "verbs"}
-SURFACES = {"cli", "schemas", "__init__"}  # these may import all
+SURFACES = {"cli", "schemas", "__init__", "__main__"}  # these may import all
 ALLOWED = {
     "deprecated": set(),
     "errors": {"deprecated"},
@@ -49,17 +51,22 @@ ALLOWED = {
     "web": BASE | {"snapshot", "listen", "sensors"},
     "balance": {"errors", "core"},
     "planner": BASE,
-    "provision": BASE | {"capture", "cluster", "config", "listen", "planner", "runtime", "sinks"},
+    "provision": BASE
+    | {"capture", "cluster", "config", "listen", "planner", "runtime", "sinks"}
+    | {"graph", "host", "models", "profiling"},
     "profiling": BASE | {"capture", "config", "graph", "inference", "models", "planner", "runtime"},
     "sim": {"errors", "core", "balance", "planner"},
     "cluster": BASE
     | {"balance", "config", "graph", "identity", "inference", "listen", "models", "runtime"}
     | {"snapshot"},
-    "integrations": BASE | {"capture", "config", "graph", "models", "runtime", "snapshot"},
+    "integrations": BASE
+    | {"capture", "config", "graph", "models", "runtime", "snapshot"}
+    | {"cluster"},
     "history": BASE | {"capture", "config", "graph", "models", "runtime", "sinks"},
     "portal": BASE
     | {"capture", "graph", "inference", "models"}
-    | {"cluster", "planner", "programs", "provision", "scripts", "web"},
+    | {"cluster", "planner", "programs", "provision", "scripts", "web"}
+    | {"config", "host"},
     "host": BASE | {"config", "inference", "runtime"},
     "assembly": BASE
     | {"inference"}
@@ -74,6 +81,9 @@ ALLOWED = {
         "sinks",
         "web",
     },
+    "demo": BASE | {"cluster", "config", "host", "listen", "models", "runtime", "snapshot", "web"},
+    "diagnostics": BASE
+    | {"capture", "cluster", "config", "inference", "integrations", "models", "runtime"},
     "testing": BASE | {"inference"},
 }
 HEAVY = ("av", "cv2", "openvino", "onnxruntime", "ai_edge_litert", "starlette", "uvicorn", "typer")
@@ -129,6 +139,52 @@ def test_imports_follow_the_arrows(part: str) -> None:
         if name not in ALLOWED[part] | {part, "__init__"}
     }
     assert not wrong
+
+
+# Modules that a part names in a string although it may not import them, each with its reason.
+NAMED_ON_PURPOSE = {
+    # A script is an application too, and its sandbox is built on the graph.
+    "edgesdk/graph/application.py": {"camera", "scripts"},
+    # Plug-ins: the built-in backends are loaded by name, like those of other packages.
+    "edgesdk/inference/discovery.py": {"backends"},
+    # Names of loggers, not imports.
+    "edgesdk/log.py": {"cluster", "integrations", "models"},
+    # Recognises the command line of a job that release 9540f5f started; never runs it.
+    "edgesdk/host/process.py": {"cli"},
+}
+
+
+def modules_named_by(file: Path) -> set[str]:
+    """The parts of edgesdk in a file's strings: dynamic imports and subprocess commands."""
+    nodes = list(ast.walk(parsed(file)))
+    docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+    texts = [
+        node.value.decode("latin-1") if isinstance(node.value, bytes) else node.value
+        for node in nodes
+        if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes)
+        if id(node) not in docstrings
+    ]
+    pattern = r"(?:^|\bfrom |\bimport |-m )edgesdk\.(\w+)"
+    return {name for text in texts for name in re.findall(pattern, text)}
+
+
+def test_modules_named_in_strings_follow_the_arrows() -> None:
+    known, wrong = parts(), {}
+    for part in ALLOWED.keys() - {"deprecated"}:  # its tables name every replacement
+        for file in files_of(part):
+            if names := (modules_named_by(file) & known) - ALLOWED[part] - {part}:
+                wrong[str(file.relative_to(ROOT))] = names
+    assert wrong == NAMED_ON_PURPOSE
+
+
+def test_the_command_line_has_no_import_cycles() -> None:
+    graph: dict[str, set[str]] = {}
+    for file in files_of("cli"):
+        found = graph.setdefault(f"edgesdk.cli.{file.stem}", set())
+        for node in ast.walk(parsed(file)):
+            if isinstance(node, ast.ImportFrom) and node.module:
+                found |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which lists the cycle
 
 
 def test_no_public_class_name_stands_twice() -> None:

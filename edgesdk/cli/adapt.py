@@ -80,11 +80,11 @@ def adapt(
       edgesdk models adapt yolox-nano --camera yard --from 7d
     """
     from edgesdk.cli.display import progress_display
-    from edgesdk.cli.past import parse_span
     from edgesdk.cli.run import run_settings
     from edgesdk.history.adaptation import film_pictures, learn, recorded_pictures, teacher_of
     from edgesdk.history.archive import Archive
     from edgesdk.history.node_history import history_root
+    from edgesdk.history.spans import parse_span
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime.model_manager import open_sessions
     from edgesdk.runtime.node_spec import cache_directory, state_directory

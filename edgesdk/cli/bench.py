@@ -2,93 +2,18 @@
 
 from __future__ import annotations
 
-import os
-import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import partial
-from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated
 
-import msgspec
-import numpy as np
 import typer
 
-from edgesdk import __version__
+from edgesdk import deprecated
 from edgesdk.cli.options import Json, duration_option
-from edgesdk.errors import BackendUnavailable, EdgeError, ModelInvalid, UsageError
+from edgesdk.errors import BackendUnavailable, UsageError
 from edgesdk.inference import (
-    Backend,
     LoadOptions,
-    ModelFile,
-    Tensors,
-    discover,
-    open_session,
 )
-from edgesdk.inference.host import cores, processor, resident_bytes
-from edgesdk.inference.session import samples
-from edgesdk.models import Codec, ModelCard, ModelRegistry, Variant
+from edgesdk.profiling.bench import BenchDocument, benchmark
 from edgesdk.records import print_line
-
-_FILES = (".onnx", ".tflite", ".xml", ".pb", ".ort")
-_FRAME = (1080, 1920, 3)
-
-
-class ModelTiming(msgspec.Struct, frozen=True, kw_only=True):
-    """Timing of ``infer`` for whole batches on one device.
-
-    memory_mb: the growth of resident memory from loading the model and running it once.
-    """
-
-    model: str
-    file: str
-    sha256: str
-    backend: str
-    backend_version: str
-    device: str
-    executed_on: str
-    precision: str
-    evidence: Literal["real", "stand-in"]
-    threads: int
-    batch: int
-    rounds: int
-    p50_ms: float
-    p99_ms: float
-    items_per_second: float
-    load_ms: float
-    memory_mb: float
-
-
-class CodecRow(msgspec.Struct, frozen=True, kw_only=True):
-    """Preprocessing time for a 1080p frame, and postprocessing time for the model's outputs."""
-
-    model: str
-    encode_p50_ms: float
-    decode_p50_ms: float
-
-
-class BenchFailure(msgspec.Struct, frozen=True, kw_only=True):
-    """A model and device that could not be measured, with the reason."""
-
-    model: str
-    backend: str
-    device: str
-    error: str
-    message: str
-
-
-class BenchDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The output of ``bench --json``. *load_average* shows whether the machine was busy."""
-
-    schema: Literal[1] = 1
-    command: Literal["bench"] = "bench"
-    edgesdk: str
-    processor: str
-    cores: int
-    load_average: float
-    models: list[ModelTiming]
-    codecs: list[CodecRow]
-    failures: list[BenchFailure]
 
 
 def bench(
@@ -152,54 +77,15 @@ def bench(
     if precision not in ("exact", "fast"):
         raise UsageError(f"--precision {precision!r}: expected exact or fast")
     options = LoadOptions(threads, sizes, "exact" if precision == "exact" else "fast")
-    chosen = _find_models(models or [])
-    places = list(_places(backend or [], device or []))
-    if chosen and not places:
-        asked = ", ".join([*(backend or []), *(device or [])]) or "backends"
-        raise BackendUnavailable(
-            f"{asked}: not available on this machine; run edgesdk doctor for the reason",
-            reason="package",
-        )
-    load = os.getloadavg()[0]
-    rows: list[ModelTiming] = []
-    codecs: dict[str, CodecRow] = {}
-    failures: list[BenchFailure] = []
     with console.status("measuring") as status:
-        for model in chosen:
-            for where, name in places:
-                if not where.supports(model.file, name):
-                    continue
-                status.update(f"{model.name} on {where.name}:{name}")
-                try:
-                    timings, codec = _measure(model, where, name, options, seconds)
-                except EdgeError as error:
-                    failures.append(
-                        BenchFailure(
-                            model=model.name,
-                            backend=where.name,
-                            device=name,
-                            error=type(error).__name__,
-                            message=str(error),
-                        )
-                    )
-                    continue
-                rows += timings
-                if codec is not None:
-                    codecs.setdefault(model.name, codec)
-    document = BenchDocument(
-        edgesdk=__version__,
-        processor=processor(),
-        cores=cores(),
-        load_average=round(load, 2),
-        models=rows,
-        codecs=list(codecs.values()),
-        failures=failures,
-    )
+        document = benchmark(
+            models or (), backend or (), device or (), options, seconds, status.update
+        )
     if as_json:
         print_line(document)
     else:
         _show(document)
-    if failures and not rows:
+    if document.failures and not document.models:
         raise typer.Exit(BackendUnavailable.exit_code)
 
 
@@ -234,118 +120,4 @@ def _show(document: BenchDocument) -> None:
     console.print(*rest, sep="\n")
 
 
-@dataclass(frozen=True)
-class BenchModel:
-    """A model file to benchmark, with its card if it has one."""
-
-    name: str
-    file: ModelFile
-    card: ModelCard | None = None
-    variant: Variant | None = None
-
-
-def _find_models(references: Sequence[str]) -> list[BenchModel]:
-    """Resolves file paths and model references. With none, returns every installed model."""
-    registry = ModelRegistry()
-    cards = [] if references else [e.card for e in registry.list() if e.present and e.card]
-    found = []
-    for reference in references:
-        path = Path(reference)
-        if path.suffix not in _FILES:
-            cards.append(registry.resolve(reference))
-        elif path.is_file():
-            found.append(BenchModel(path.name, ModelFile.of(path)))
-        else:
-            raise ModelInvalid(f"there is no model file at {path}")
-    for card in cards:
-        present = [v for v in card.variants if card.is_present(v)]
-        if not present:
-            card.check_file(card.variants[0])  # Raises, with download instructions.
-        found += [BenchModel(card.name, card.model_file(v), card, v) for v in present]
-    return found
-
-
-def _places(names: Sequence[str], devices: Sequence[str]) -> Iterator[tuple[Backend, str]]:
-    """Returns the available backends and devices, limited to those asked for."""
-    for entry in discover():
-        wanted = entry.backend is not None and (not names or entry.name in names)
-        if entry.backend is not None and wanted and entry.probe().available:
-            for device in entry.backend.devices():
-                if not devices or device.name in devices:
-                    yield entry.backend, device.name
-
-
-def _measure(
-    model: BenchModel, backend: Backend, device: str, options: LoadOptions, seconds: float
-) -> tuple[list[ModelTiming], CodecRow | None]:
-    """Measures one model on one device, each batch size for *seconds*. Raises EdgeError."""
-    before, start = resident_bytes(), time.perf_counter_ns()
-    session = open_session(backend, model.file, device, options)
-    try:
-        load_ns = time.perf_counter_ns() - start
-        spec = session.describe()
-        ramp = np.linspace(0, 255, _FRAME[1], dtype=np.uint8)
-        picture = np.broadcast_to(ramp[None, :, None], _FRAME).copy(), "BGR", None
-        codec = Codec(model.card, model.variant, spec) if model.card and model.variant else None
-
-        def inputs(batch: int) -> Tensors:
-            if codec is not None:
-                return codec.encode([picture] * (batch * codec.batch))[0]
-            rows = samples(spec.inputs, batch)
-            return {name: np.concatenate([row[name] for row in rows]) for name in rows[0]}
-
-        outputs = session.infer(inputs(1))
-        memory = max(0, resident_bytes() - before)
-        timings = []
-        for batch in spec.batches:
-            took = _timed(partial(session.infer, inputs(batch)), seconds)
-            timings.append(
-                ModelTiming(
-                    model=model.name,
-                    file=model.file.path.name,
-                    sha256=model.file.sha256,
-                    backend=backend.name,
-                    backend_version=spec.backend_version,
-                    device=device,
-                    executed_on=spec.executed_on,
-                    precision=spec.precision,
-                    evidence=spec.evidence,
-                    threads=spec.threads,
-                    batch=batch,
-                    rounds=len(took),
-                    p50_ms=_ms(np.quantile(took, 0.5)),
-                    p99_ms=_ms(np.quantile(took, 0.99)),
-                    items_per_second=round(batch * len(took) * 1e9 / sum(took), 2),
-                    load_ms=_ms(load_ns),
-                    memory_mb=round(memory / 2**20, 1),
-                )
-            )
-        if codec is None:
-            return timings, None
-        _, geometries = codec.encode([picture])
-        encoding = _timed(partial(codec.encode, [picture]), seconds / 2)
-        decoding = _timed(partial(codec.decode, outputs, geometries), seconds / 2)
-        return timings, CodecRow(
-            model=model.name,
-            encode_p50_ms=_ms(np.quantile(encoding, 0.5)),
-            decode_p50_ms=_ms(np.quantile(decoding, 0.5)),
-        )
-    finally:
-        session.unload()
-
-
-def _timed(call: Callable[[], object], seconds: float) -> list[int]:
-    """Returns the duration of each call in nanoseconds, for *seconds* and at least five calls. Two
-    warm-up calls are discarded.
-    """
-    took: list[int] = []
-    until = time.monotonic() + seconds
-    while len(took) < 7 or time.monotonic() < until:
-        start = time.perf_counter_ns()
-        call()
-        took.append(time.perf_counter_ns() - start)
-    return took[2:]
-
-
-def _ms(nanoseconds: Any) -> float:
-    return round(float(nanoseconds) / 1e6, 3)
+deprecated.moved(__name__)

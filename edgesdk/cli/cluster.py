@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -16,13 +15,12 @@ import typer
 from edgesdk import deprecated
 from edgesdk.cli.display import answer
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
-from edgesdk.errors import ClusterError, UsageError
+from edgesdk.cluster.administration import PushRow, push_revocations, status_collector
 from edgesdk.records import print_line
 
 if TYPE_CHECKING:
-    from edgesdk.cluster.pki import Credentials, Role
+    from edgesdk.cluster.pki import Role
     from edgesdk.cluster.pki_authority import Authority, IssuedBundle
-    from edgesdk.cluster.status import ClusterStatus, StatusCollector
 
 
 app = typer.Typer(
@@ -71,17 +69,6 @@ Nodes = Annotated[
 Offline = Annotated[
     bool, typer.Option("--offline", help="Do not send the revocation list to any node now.")
 ]
-
-_LOOK_S, _ASK_S = 1.5, 2.0
-_PUSH_AT_ONCE = 16
-
-
-class PushRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of sending the revocation list to a node. *error* is empty on success."""
-
-    address: str
-    node: str
-    error: str
 
 
 class InitDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -215,7 +202,7 @@ def rotate(
     authority = _open(directory)
     addresses = _addresses(node)
     issued = authority.rotate(name, days=days, out=out, revoke=revoke)
-    told = _push(authority, addresses, offline=offline) if revoke else []
+    told = push_revocations(authority, addresses, offline=offline) if revoke else []
     words = [*_words(issued), *(_pushed(told, offline=offline) if revoke else ())]
     answer(_issued("cluster rotate", issued, told, revoked=revoke), as_json, *words)
 
@@ -239,7 +226,7 @@ def remove(
     authority = _open(directory)
     addresses = _addresses(node)
     entry = authority.remove(name)
-    told = _push(authority, addresses, offline=offline)
+    told = push_revocations(authority, addresses, offline=offline)
     assert entry.removed is not None
     revocations = authority.registry.list_number
     document = RemovedDocument(
@@ -259,40 +246,6 @@ def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
     from edgesdk.cluster.discovery import parse_address
 
     return [parse_address(text) for text in nodes or ()]
-
-
-def _push(
-    authority: Authority, addresses: list[tuple[str, int]], *, offline: bool
-) -> list[PushRow]:
-    """Sends the latest revocation list to *addresses* and to the nodes discovered on the LAN.
-
-    Reaching one node is enough, because nodes forward the list.
-    """
-    from edgesdk.cluster.discovery import browse
-    from edgesdk.cluster.pki import Credentials
-
-    if offline:
-        return []
-    operator = Credentials.load(authority.operator_bundle)
-    found = [(node.addresses[0], node.port) for node in browse(operator, _LOOK_S)[0]]
-    every = list(dict.fromkeys([*addresses, *found]))
-    with ThreadPoolExecutor(_PUSH_AT_ONCE) as pool:
-        told = list(pool.map(lambda a: _push_one(operator, a, authority.revoked_der), every))
-    # Only now, so that the removed node itself could still be notified.
-    operator.revocations.offer(authority.revoked_der)
-    return told
-
-
-def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> PushRow:
-    from edgesdk.cluster.transport import NodeClient
-
-    where = f"{address[0]}:{address[1]}"
-    try:
-        with NodeClient(operator, address, timeout=5) as client:
-            client.request("revoke", der)
-            return PushRow(address=where, node=client.subject.node_id, error="")
-    except ClusterError as error:
-        return PushRow(address=where, node="", error=str(error))
 
 
 def _issued(
@@ -352,7 +305,7 @@ def status(
         return
     from rich.console import Console
 
-    from edgesdk.cli.member_table import links_table, members_table
+    from edgesdk.cli.member_table import cluster_headline, links_table, members_table
 
     # Do not truncate columns in a file or pipe.
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 200)
@@ -364,53 +317,6 @@ def status(
         line = f"certificate of {member.node} expires on {member.certificate_expires[:10]}"
         renew = f": renew it soon (edgesdk cluster rotate {member.node})"
         console.print(line + renew * (member.node in found.expiring))
-
-
-def operator_of(bundle: Path | None) -> Credentials:
-    """Loads the credentials that ``--bundle`` names. The default is ``operator.bundle`` in
-    $EDGESDK_CLUSTER or the current directory.
-    """
-    from edgesdk.cluster.pki import Credentials
-    from edgesdk.cluster.pki_authority import default_folder
-
-    file = bundle or default_folder() / "operator.bundle"
-    if bundle is None and not file.exists():
-        raise UsageError(
-            f"{file}: no such file; run this in the directory that edgesdk cluster init created, "
-            "or set EDGESDK_CLUSTER=DIR"
-        )
-    return Credentials.load(file)
-
-
-def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusCollector:
-    """Creates a status collector that authenticates with *bundle*."""
-    from edgesdk.cluster.status import StatusCollector
-    from edgesdk.cluster.transport import request
-
-    credentials = operator_of(bundle)
-    return StatusCollector(
-        lambda address, verb, body: request(credentials, address, verb, body, timeout=_ASK_S),
-        credentials.fingerprint,
-        first_members(credentials, peers),
-    )
-
-
-def first_members(credentials: Credentials, peers: list[str] | None) -> list[tuple[str, int]]:
-    """Returns the addresses of *peers*, or by default those of discovered nodes and the local
-    agent.
-    """
-    from edgesdk.cluster.discovery import browse, parse_address
-
-    if peers:
-        return [parse_address(text) for text in peers]
-    members, _ = browse(credentials, _LOOK_S)
-    return [*((node.addresses[0], node.port) for node in members), ("127.0.0.1", 7440)]
-
-
-def cluster_headline(found: ClusterStatus) -> str:
-    silent = f", {len(found.silent)} not answering" if found.silent else ""
-    goodput = "" if found.goodput is None else f", goodput {found.goodput:.1%}"
-    return f"cluster {found.cluster[:16]}: {len(found.members)} nodes{silent}{goodput}"
 
 
 @app.command()
@@ -433,3 +339,6 @@ def top(
     # Without these, `edgesdk top` would show this machine's pool, and only once in a pipe.
     bundle = bundle or default_folder() / "operator.bundle"
     replacement.top(bundle, peer, math.inf if duration is None else duration, as_json)
+
+
+deprecated.moved(__name__)

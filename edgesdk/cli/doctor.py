@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import typer
 
-from edgesdk.cli.doctor_accelerators import check_accelerators, try_devices
-from edgesdk.cli.doctor_checks import check_machine, interpreter
-from edgesdk.errors import BackendUnavailable, ClusterError, EdgeError
-from edgesdk.inference import discover
-from edgesdk.inference.discovery import BackendEntry
-from edgesdk.inference.host import cores, processor
+from edgesdk import deprecated
+from edgesdk.diagnostics.camera import CameraDoctorDocument, diagnose_camera
+from edgesdk.diagnostics.machine import examine
+from edgesdk.errors import BackendUnavailable, CaptureError, ClusterError
 from edgesdk.records import Check, CheckState, encode, print_line
 
 REPORT = "edgesdk-report.json"
@@ -60,8 +57,6 @@ def doctor(
       edgesdk doctor rtsp://user:password@192.168.1.20/stream1
     """
     if camera is not None:
-        from edgesdk.cli.doctor_camera import examine_camera
-
         return examine_camera(camera, as_json=as_json)
     if cluster is not None:
         return _examine_cluster(cluster, peer or [], as_json=as_json)
@@ -79,53 +74,6 @@ def doctor(
     if not document["ready"]:
         works = any(backend["available"] for backend in document["backends"])
         raise typer.Exit(1 if works else BackendUnavailable.exit_code)
-
-
-def examine() -> dict[str, Any]:
-    """Runs all checks, which imports every inference runtime. Never raises EdgeError."""
-    from edgesdk import __version__
-    from edgesdk.config import NodeConfig
-    from edgesdk.runtime.node_spec import cache_directory
-
-    findings = check_machine()
-    backends: list[dict[str, Any]] = []
-    try:
-        backends += map(_describe, discover())
-    except EdgeError as error:
-        step = "uninstall one of the two"
-        findings.append(Check("backends", "broken", str(error), step, area="extras"))
-    working = any(backend["available"] for backend in backends)
-    devices = {b["name"]: [d.name for d in b["devices"] if d.kind != "cpu"] for b in backends}
-    trials = try_devices(devices, cache_directory(NodeConfig())) if any(devices.values()) else []
-    away = {b["name"]: f"{b['detail']}; next: {b['next_step']}" for b in backends if b["reason"]}
-    places = {d.pci: (b["name"], d.name) for b in backends for d in b["devices"] if d.pci}
-    found = check_accelerators(Path("/"), away, devices, trials, places=places)
-    findings += [msgspec.structs.replace(one, area="accelerators") for one in found]
-    vital = any(f.area in ("core", "capture") and f.state == "broken" for f in findings)
-    kept = ("backend", "device", "outcome", "detail", "milliseconds", "difference", "precision")
-    return {
-        "schema": 1,
-        "command": "doctor",
-        "edgesdk": __version__,
-        "python": interpreter(),
-        "processor": processor(),
-        "cores": cores(),
-        "ready": working and not vital,  # a model can run on frames here
-        "backends": backends,
-        "findings": findings,
-        "trials": [{"model": t.file, **{k: getattr(t, k) for k in kept}} for t in trials],
-    }
-
-
-def _describe(entry: BackendEntry) -> dict[str, Any]:
-    """Describes a backend, its devices, and why it is not available."""
-    found = {"name": entry.name, "origin": entry.origin, **asdict(entry.probe()), "devices": []}
-    if found["available"] and entry.backend is not None:
-        try:
-            found["devices"] = list(entry.backend.devices())
-        except Exception as error:
-            found |= {"detail": f"its devices cannot be listed: {error}", "reason": "driver"}
-    return found
 
 
 def _show(document: dict[str, Any]) -> None:
@@ -180,3 +128,39 @@ def _examine_cluster(bundle: Path, peers: list[str], *, as_json: bool) -> None:
             console.print("A check failed: see above.")
     if not document.ready:
         raise typer.Exit(ClusterError.exit_code)
+
+
+def examine_camera(uri: str, *, as_json: bool) -> None:
+    """Prints the result of each connection step. Exits with code 5 if no frames arrive."""
+    document = diagnose_camera(uri)
+    if as_json:
+        print_line(document)
+    else:
+        _show_camera(document)
+    if not document.ready:
+        raise typer.Exit(CaptureError.exit_code)
+
+
+def _show_camera(document: CameraDoctorDocument) -> None:
+    from rich.console import Console
+    from rich.text import Text
+
+    from edgesdk.cli.display import checks_table
+
+    console = Console(highlight=False, soft_wrap=True)
+    console.print(checks_table([(document.camera, "", document.steps)]))
+    if document.ready:
+        console.print("This camera works.")
+        return
+    if document.working:
+        login = ", with your user name and password" if "@" in document.camera else ""
+        console.print(f"These URLs deliver frames{login}:")
+        for address in document.working:
+            console.print(Text(f"  {address}"))
+    elif document.addresses:
+        console.print("Default URLs by manufacturer (none of them delivered a frame):")
+        for make, address in document.addresses.items():
+            console.print(Text(f"  {make}: {address}"))
+
+
+deprecated.moved(__name__)

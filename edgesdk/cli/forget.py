@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 
-from edgesdk.cli.ask_cluster import Cluster, ClusterNodes
-from edgesdk.cli.options import Bundle, ConfigFile, HistoryFolder, Peers
+from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
+from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.durations import format_size, format_time
 from edgesdk.errors import HistoryError, UsageError
 
@@ -50,11 +49,11 @@ def forget(
     Example:
       edgesdk forget door "yesterday 15:00" "yesterday 16:00" --dry-run
     """
-    from edgesdk.cli.past import parse_span
     from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import Archive
     from edgesdk.history.forgetting import forget_span
     from edgesdk.history.node_history import history_root
+    from edgesdk.history.spans import parse_span
 
     span = parse_span(since, until)
     print(f"{camera}: from {format_time(span[0])} to {format_time(span[1])}")
@@ -117,31 +116,22 @@ def _folders(
 def _forget_everywhere(
     nodes: ClusterNodes, camera: str, span: tuple[int, int], *, dry_run: bool, asks: bool
 ) -> None:
-    body = {"camera": camera, "start_ns": span[0], "end_ns": span[1], "details": True}
+    from edgesdk.history.cluster_wide import forget_in_cluster
+
     if dry_run or asks:
-        # A separate verb, because an older node would ignore a dry-run flag and delete.
-        answers, failures = nodes.ask("history.preview", body)
+        answers, failures = forget_in_cluster(nodes, camera, *span, dry_run=True)
         for node, answer in answers.items():
-            _show(node, _erasure(answer), span, done=False)
+            _show(node, answer, span, done=False)
         if dry_run:
             _fail(f"cannot determine which recordings of {camera} these nodes hold", failures)
             return
         for node, reason in failures.items():
             print(f"{node}: amount unknown: {reason}")
         _confirm()
-    answers, failures = nodes.ask("history.forget", body)
+    answers, failures = forget_in_cluster(nodes, camera, *span)
     for node, answer in answers.items():
-        _show(node, _erasure(answer), span, done=True)
+        _show(node, answer, span, done=True)
     _fail(f"these nodes may still hold recordings of {camera}", failures)
-
-
-def _erasure(answer: Any) -> Erasure:
-    from edgesdk.history.forgetting import Erasure
-
-    if isinstance(answer, dict):
-        return msgspec.convert(answer, Erasure)
-    frames, results = answer  # release 9540f5f
-    return Erasure(frames=frames, results=results)
 
 
 def _fail(words: str, failures: dict[str, str]) -> None:

@@ -10,24 +10,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from edgesdk.cli.ask_cluster import Cluster, ClusterNodes
-from edgesdk.cli.options import Bundle, ConfigFile, HistoryFolder, Peers
+from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
+from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.errors import HistoryError, UsageError
 
 if TYPE_CHECKING:
     from edgesdk.graph import Application
-    from edgesdk.graph.frames import FrameInfo
     from edgesdk.graph.plan import ExecutionPlan
-    from edgesdk.history.archive import Archive
-    from edgesdk.history.evaluation import EvaluatedFrame
     from edgesdk.history.query import QueryResult
-    from edgesdk.history.why import Finding
-
-
-# Trackers need the frames that precede the requested one.
-_BEFORE_NS, _AFTER_NS = 20_000_000_000, 1_000_000_000
-# Within this time, an object is assumed not to have moved.
-_APART_NS = 300_000_000
+    from edgesdk.history.spans import Span
 
 
 def query(
@@ -74,7 +65,11 @@ def query(
         if not file.is_file():
             raise UsageError(f"--results {file}: no such file")
     if cluster or bundle:
-        answer, missing = _of_cluster(sql, then, ClusterNodes(bundle, peer))
+        from edgesdk.history.cluster_wide import query_cluster
+
+        answer, missing, notes = query_cluster(ClusterNodes(bundle, peer), sql, then)
+        for node, note in notes.items():
+            print(f"{node}: {note}", file=sys.stderr)
     else:
         files = results or Archive(history_root(run_settings(config), history)).results()
         answer = ResultTables(files).query(sql)
@@ -102,28 +97,6 @@ def _print_rows(answer: QueryResult, as_json: bool) -> None:
     for row in answer.rows:
         table.add_row(*("" if value is None else str(_shown(value)) for value in row))
     Console(soft_wrap=not sys.stdout.isatty()).print(table, markup=False)
-
-
-def _of_cluster(sql: str, then: str | None, nodes: ClusterNodes) -> tuple[QueryResult, list[str]]:
-    """Queries each node's results. Returns the combined result and the nodes missing from it."""
-    from edgesdk.history.query import MOST_ROWS, QueryResult, combined, lacks_results
-
-    answers, failures = nodes.ask("history.query", {"sql": sql})
-    missing = [node for node, reason in failures.items() if not lacks_results(reason)]
-    refusals = [reason for node, reason in failures.items() if node not in nodes.absent]
-    for node, reason in failures.items():
-        if answers or node in nodes.absent:
-            print(f"{node}: {reason}", file=sys.stderr)
-    if not answers:
-        raise UsageError(min(refusals, key=lacks_results))
-    found = {node: QueryResult(**answer) for node, answer in answers.items()}
-    for node, answer in found.items():
-        if len(answer.rows) == MOST_ROWS:
-            advice = "aggregate in the query to get a complete result"
-            print(
-                f"{node}: only the first {MOST_ROWS} rows were returned; {advice}", file=sys.stderr
-            )
-    return combined(found, then) if then else combined(found), missing
 
 
 def why(
@@ -161,17 +134,26 @@ def why(
     Example:
       edgesdk why door "2026-12-17 15:26:05" --at 0.4,0.7
     """
-    from edgesdk.cli.past import open_span
+    from edgesdk.cli.interrupts import interrupts
+    from edgesdk.cli.past import open_span, run_over
     from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import parse_moment
+    from edgesdk.history.missed_object import AFTER_NS, BEFORE_NS, trace_object
     from edgesdk.history.node_history import kept_applications
+
+    def run(span: Span, app: Application[Any]) -> ExecutionPlan:
+        with interrupts:
+            node = run_over(span, [app], [camera], complete=True)
+        if node is None or node.plan is None or interrupts.asked.is_set():
+            raise typer.Exit(130)
+        return node.plan
 
     place = _place(at)
     settings = run_settings(config)
     when = parse_moment(moment, time.time_ns())
-    archive = open_span(settings, when - _BEFORE_NS, when + _AFTER_NS, history).archive
+    archive = open_span(settings, when - BEFORE_NS, when + AFTER_NS, history).archive
     for name in apps or kept_applications(settings):
-        frame, findings = _explained(archive, name, camera, when, place, label)
+        frame, findings = trace_object(archive, name, camera, when, place, label, run)
         shown = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
         print(f"{name.rpartition(':')[2]}, frame at {shown.isoformat(' ', 'milliseconds')}:")
         for finding in findings:
@@ -183,56 +165,6 @@ def why(
 
 
 _VERBS = {True: "kept   ", False: "lost   ", None: "unclear"}
-
-
-def _explained(
-    archive: Archive, name: str, camera: str, when: int, place: tuple[float, float], label: str
-) -> tuple[FrameInfo, list[Finding]]:
-    """Runs the application *name* up to *when*, including frames that were not processed live, and
-    traces the object at *place*.
-    """
-    from edgesdk.capture.recorder import hour_folder
-    from edgesdk.cli.interrupts import interrupts
-    from edgesdk.cli.past import Span, run_over
-    from edgesdk.graph import load_application
-    from edgesdk.history.evaluation import evaluate
-    from edgesdk.history.results import live_end
-    from edgesdk.history.why import Finding, explain
-
-    application = load_application(name)
-
-    def look(app: Application[Any], start: int, end: int) -> tuple[EvaluatedFrame, ExecutionPlan]:
-        with interrupts:
-            node = run_over(Span(archive, start, end), [app], [camera], complete=True)
-        if node is None or node.plan is None or interrupts.asked.is_set():
-            raise typer.Exit(130)
-        rows = archive.pictures(camera, start, end)
-        return evaluate(node.plan, camera, archive.root / camera, rows, when), node.plan
-
-    frame, plan = look(application, when - _BEFORE_NS, when + _AFTER_NS)
-    findings = explain(plan, frame, place, label)
-    lost = next((finding for finding in findings if finding.kept is False), None)
-    rows = archive.pictures(camera, when - _BEFORE_NS, when + _AFTER_NS)
-    asked = int(rows[abs(rows["utc_ns"] - when).argmin()]["utc_ns"])
-    samples = next((p for p in plan.operators if p.kind == "sample"), None)
-    apart = abs(asked - frame.info.capture_utc_ns)
-    if lost is not None and samples is not None and apart > _APART_NS:
-        # Sampling skipped the requested frame. Check whether the object survives in that frame.
-        meant, every = look(application.at_rate(1000), asked, asked + 1)
-        there = explain(every, meant, place, label)
-        if there and all(finding.kept for finding in there):
-            why = (
-                f"it skipped this frame, and the object is gone in the frame {apart / 1e9:.1f} s "
-                "away"
-            )
-            return meant.info, [Finding(samples.name, samples.location, False, why)]
-    if lost is None and findings:
-        hour = hour_folder(archive.root / camera, frame.info.capture_utc_ns)
-        end = live_end(hour, application.name, (frame.info.incarnation, frame.info.sequence))
-        if end is not None and end[0] != "ok":
-            why = f"in the live run, this frame was {end[0]} ({end[1] or 'after its deadline'})"
-            findings.append(Finding("the node", application.name, False, why))
-    return frame.info, findings
 
 
 def _place(text: str) -> tuple[float, float]:

@@ -67,13 +67,13 @@ def ladder(
     """
     from edgesdk.capture import Kind, parse_source
     from edgesdk.cli.display import progress_display
-    from edgesdk.cli.past import parse_span
     from edgesdk.cli.run import named_cameras, run_settings
     from edgesdk.graph import load_application
     from edgesdk.history.archive import Archive
     from edgesdk.history.ladder import Excerpt, LadderSearch
     from edgesdk.history.node_history import history_root
     from edgesdk.history.past import node_of_the_past
+    from edgesdk.history.spans import parse_span
     from edgesdk.records import print_line
     from edgesdk.runtime import Node
     from edgesdk.runtime.ladders import check_ladders, write_ladders

@@ -22,6 +22,7 @@ from typer.core import TyperGroup
 from edgesdk import __version__
 from edgesdk.cli.interrupts import clear_shared_memory, interrupts
 from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.host.status import follow_lifeline
 from edgesdk.log import log_to_stderr
 from edgesdk.redaction import redact
 
@@ -157,6 +158,7 @@ def main() -> None:
         with interrupts:
             if words[0] == "agent":
                 interrupts.heed_hangups()
+            follow_lifeline()
             code = _end(words)
         if interrupts.left_behind:
             clear_shared_memory()

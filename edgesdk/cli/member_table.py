@@ -8,7 +8,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
-from edgesdk.cluster.status import LinkStatus, MemberStatus, SilentMember
+from edgesdk.cluster.status import ClusterStatus, LinkStatus, MemberStatus, SilentMember
 
 __all__ = ["links_table", "load_bar", "members_table", "share"]
 
@@ -133,3 +133,9 @@ def share(value: float | None) -> Text:
 
 def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f} ms"
+
+
+def cluster_headline(found: ClusterStatus) -> str:
+    silent = f", {len(found.silent)} not answering" if found.silent else ""
+    goodput = "" if found.goodput is None else f", goodput {found.goodput:.1%}"
+    return f"cluster {found.cluster[:16]}: {len(found.members)} nodes{silent}{goodput}"

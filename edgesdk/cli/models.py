@@ -6,9 +6,8 @@ import os
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 from rich import box
 from rich.console import Console
@@ -19,7 +18,8 @@ from edgesdk.cli.display import answer, fetching, progress_display
 from edgesdk.cli.models_eval import evaluate
 from edgesdk.cli.options import Json
 from edgesdk.errors import BackendError, CardError, ModelError, NetworkUnavailable, UsageError
-from edgesdk.models import ModelCard, ModelRegistry, RegisteredModel, load_card
+from edgesdk.models import ModelCard, ModelRegistry, load_card
+from edgesdk.models.description import describe_card, describe_entry
 from edgesdk.records import print_line
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def list_(as_json: Json = False, cache: Cache = None) -> None:
       edgesdk models list
     """
     registry = ModelRegistry(cache)
-    rows = [_describe_entry(entry) for entry in registry.list()]
+    rows = [describe_entry(entry) for entry in registry.list()]
     if as_json:
         cache_dir = str(registry.cache)
         document = {"schema": 1, "command": "models list", "cache": cache_dir, "models": rows}
@@ -173,7 +173,7 @@ def add(
         )
     check(load_card(file))
     card = registry.add(file)
-    document = _describe_whole("models add", card, "added")
+    document = describe_card("models add", card, "added")
     check_it = [f"  check in the card: {part}" for part in doubtful]
     answer(document, as_json, f"added {card.name} ({card.task}) from {card.path}", *check_it)
 
@@ -218,7 +218,7 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
     card = registry.resolve(name)
     entry = next((e for e in registry.list() if e.name == card.name), None)
     known = entry is not None and entry.path.resolve() == card.path.resolve()
-    document = _describe_whole("models show", card, entry.origin if entry and known else "file")
+    document = describe_card("models show", card, entry.origin if entry and known else "file")
     if as_json:
         print_line(document)
         return
@@ -396,66 +396,3 @@ def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
         raise CardError(f"{target} cannot be written: {e.strerror}") from None
     how = f'; add it to the card with: golden = {{ outputs = "{target.name}" }}'
     print(f"wrote {target}{'' if golden else how}", file=sys.stderr)
-
-
-def _describe(card: ModelCard, origin: str) -> dict[str, Any]:
-    """Returns a model's row in ``models list --json``."""
-    variants = [
-        {
-            "file": v.file,
-            "path": str(card.file_of(v)),
-            "backends": v.backends,
-            "precision": v.precision or "",
-            "sha256": v.sha256,
-            "present": card.is_present(v),
-            "pullable": v.source is not None,
-        }
-        for v in card.variants
-    ]
-    return {
-        "name": card.name,
-        "origin": origin,
-        "task": card.task,
-        "licence": card.document.licence,
-        "description": card.document.description,
-        "quality": card.document.quality,
-        "class_quality": card.document.class_quality,
-        "quality_source": card.document.quality_source,
-        "card": str(card.path),
-        "labels": {str(i): name for i, name in card.labels.items()},
-        "heads": {head: list(names.values()) for head, names in card.heads.items()},
-        "present": any(v["present"] for v in variants),
-        "variants": variants,
-        "problem": "",
-    }
-
-
-def _describe_entry(entry: RegisteredModel) -> dict[str, Any]:
-    """Like :func:`_describe`, for a model whose card may be invalid."""
-    if entry.card is not None:
-        return _describe(entry.card, entry.origin)
-    empty: dict[str, Any] = {
-        "task": "",
-        "licence": "",
-        "description": "",
-        "labels": {},
-        "heads": {},
-    }
-    empty |= {"quality": None, "class_quality": {}, "quality_source": ""}
-    known = {"name": entry.name, "origin": entry.origin, "card": str(entry.path)}
-    return {**known, **empty, "present": False, "variants": [], "problem": entry.problem}
-
-
-def _describe_whole(command: str, card: ModelCard, origin: str) -> dict[str, Any]:
-    """Describes the whole card; its digest is null while a file that it depends on is missing."""
-    variant = card.variants[0]
-    complete = all(v.sha256 or card.is_present(v) for v in card.variants)
-    return {
-        "schema": 1,
-        "command": command,
-        "model": _describe(card, origin),
-        "digest": card.digest if complete else None,
-        "decode": type(card.decode).__struct_config__.tag,
-        "inputs": [msgspec.to_builtins(spec) for spec in card.inputs_of(variant)],
-        "outputs": {role: output.name for role, output in card.outputs_of(variant).items()},
-    }

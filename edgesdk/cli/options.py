@@ -13,6 +13,7 @@ from edgesdk.durations import DURATION_FORM, parse_duration
 __all__ = [
     "Bundle",
     "Cameras",
+    "Cluster",
     "ConfigFile",
     "Driver",
     "HistoryFolder",
@@ -128,5 +129,13 @@ WheelAddress = Annotated[
         "--wheel",
         metavar="URL#sha256=HEX",
         help="Cloud provider: URL of the edgesdk wheel that the instances install.",
+    ),
+]
+
+
+Cluster = Annotated[
+    bool,
+    Option(
+        "--cluster", help="Run on all nodes of the cluster. Requires the administrator's bundle."
     ),
 ]

@@ -2,67 +2,26 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
+from edgesdk import deprecated
 from edgesdk.cli.display import console, progress_display
 from edgesdk.cli.interrupts import in_background, interrupts
-from edgesdk.durations import is_time_of_day
 from edgesdk.errors import UsageError
+from edgesdk.history.spans import Span, parse_span
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.graph import Application
-    from edgesdk.history.archive import Archive
     from edgesdk.history.helpers import Helpers
     from edgesdk.runtime import Node
 
 __all__ = ["Span", "compare_over", "find_span", "open_span", "parse_span", "run_over"]
 
 _LOOK_S = 0.25
-_HELP_S = 90.0
-
-
-class Span(NamedTuple):
-    """A time range of an archive, in UTC nanoseconds."""
-
-    archive: Archive
-    start_ns: int
-    end_ns: int
-
-    def __str__(self) -> str:
-        return f"{_local(self.start_ns)} to {_local(self.end_ns)}"
-
-
-def _local(utc_ns: int) -> str:
-    return datetime.fromtimestamp(utc_ns / 1e9).strftime("%Y-%m-%d %H:%M")
-
-
-def parse_span(since: str, until: str | None) -> tuple[int, int]:
-    """Returns ``--from`` and ``--to`` in UTC nanoseconds.
-
-    Raises UsageError if they are ambiguous or in the wrong order.
-    """
-    from edgesdk.history.archive import parse_moment
-
-    now = time.time_ns()
-    start, end = parse_moment(since, now), now if until is None else parse_moment(until, now)
-    day = _local(start).partition(" ")[0]
-    # Only a relative time changes when the current time moves by a nanosecond.
-    dated = parse_moment(since, now + 1) == start and not _local(now).startswith(day)
-    if dated and until is not None and is_time_of_day(until):
-        raise UsageError(
-            f"{until!r} has no date, but {since!r} is on another day: write "
-            f'"{day} {until}" or "today {until}"'
-        )
-    if start >= end:
-        raise UsageError(
-            f"{since!r} is {_local(start)}, which is not before {until or 'now'!r}, {_local(end)}"
-        )
-    return start, end
 
 
 def find_span(
@@ -108,6 +67,7 @@ def run_over(
     If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
     command resumes from there.
     """
+    from edgesdk.assembly.reprocessing import enlist_peers
     from edgesdk.history.past import node_of_the_past, share_done
     from edgesdk.history.past_history import PastHistory
 
@@ -131,7 +91,7 @@ def run_over(
             if not in_background(lambda: node.start(tell, interrupts.asked)):
                 return None
         with progress_display(quiet) as tell:
-            helpers = _helpers(config, node, apps)
+            helpers = enlist_peers(config, node, apps)
             while not (ended := node.wait(_LOOK_S)) and not interrupts.asked.is_set():
                 share = share_done(node)
                 tell("key frames" if quick else str(span), share)
@@ -158,72 +118,6 @@ def run_over(
                 "there"
             )
     return node
-
-
-def _helpers(
-    config: Config | None, node: Node, apps: Sequence[Application[Any] | str]
-) -> list[Helpers]:
-    """Asks the local node's peers to process part of the recordings, starting from the end. This
-    requires a single application whose file the peers also have.
-    """
-    from edgesdk.history.node_history import read_note
-    from edgesdk.history.past_history import PastHistory
-
-    note = None if config is None else read_note(config)
-    history, plan = node.inference.history, node.plan
-    if note is None or not note.bundle or len(apps) != 1 or not isinstance(apps[0], str):
-        return []
-    assert isinstance(history, PastHistory)
-    assert plan is not None
-    from ipaddress import ip_address
-
-    from edgesdk.cluster.discovery import parse_address
-    from edgesdk.cluster.pki import Credentials
-    from edgesdk.cluster.transport import request
-    from edgesdk.errors import EdgeError
-    from edgesdk.history.helpers import Helpers
-
-    try:
-        credentials = Credentials.load(note.bundle)
-        host, port = parse_address(note.listen)
-        own = ("127.0.0.1" if ip_address(host).is_unspecified else host), port
-        members = request(credentials, own, "history.members", timeout=2)
-    except EdgeError:
-        return []  # the local node is not running
-    found = []
-    for camera in history.rows:
-        operators = [one for one in plan.operators if one.camera == camera]
-        own_pixels = any(
-            one.custom is not None and any(plan.operators[i].gives == "frames" for i in one.inputs)
-            for one in operators
-        )
-        if camera not in note.shared or own_pixels or not members:
-            continue
-
-        def ask(member: Any, body: Any) -> Any:
-            node_id, *address = member
-            where = str(address[0]), int(address[1])
-            return request(
-                credentials, where, "history.fill", body, timeout=_HELP_S, expected=node_id
-            )
-
-        def taken(camera: str = camera) -> int:
-            return node.feeds[camera].frames if camera in node.feeds else 0
-
-        kept = [one for one in operators if not one.is_private]
-        wanted = [one.id for one in kept if one.role == "inference" or one.kind == "gate"]
-        found.append(
-            Helpers(
-                history.folder(camera),
-                Path(node.spec.sources[camera].location),
-                Path(apps[0]).name,
-                wanted,
-                nodes=members,
-                ask=ask,
-                taken=taken,
-            )
-        )
-    return found
 
 
 def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_json: bool) -> None:
@@ -273,3 +167,6 @@ def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_
             at = datetime.fromtimestamp(difference.utc_ns / 1e9).isoformat(" ", "milliseconds")
             first, second = difference.values
             print(f"  from {at}: {difference.output} {first:g} and {second:g}")
+
+
+deprecated.moved(__name__)

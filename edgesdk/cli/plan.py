@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from typer import Argument, Exit, Option
@@ -16,19 +14,24 @@ from edgesdk import deprecated
 from edgesdk.cli.display import console
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.cli.plan_output import draw_what_if, show_paper, show_plan, show_what_if
-from edgesdk.config import NodeConfig
-from edgesdk.errors import ConfigError, EdgeError, PlanError, UsageError
+from edgesdk.errors import EdgeError, PlanError, UsageError
 from edgesdk.planner import Plan, Problem, repair, replan, solve, verify
-from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios, scenario_problem
+from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios
 from edgesdk.planner.documents import earlier_plan, plan_document, refusal_document
 from edgesdk.planner.paper_tables import paper_document
-from edgesdk.planner.plan_file import Estimate, PlanInput, problem_of, read_plan_input
-from edgesdk.planner.prices import PriceList, builtin_prices, prices_document, read_prices
-from edgesdk.planner.problem import PPM
+from edgesdk.planner.plan_file import PlanInput
+from edgesdk.planner.prices import prices_document
 from edgesdk.planner.what_if import answer_what_if
-from edgesdk.profiling.profile import load_profile
+from edgesdk.provision.plan_input import (
+    current_prices,
+    plan_file_text,
+    price_file,
+    problem_and_input,
+    profile_estimator,
+    read_problem,
+    restrict_problem,
+)
 from edgesdk.records import print_line
-from edgesdk.toml import read_text
 
 __all__ = ["problem_and_input"]
 
@@ -131,8 +134,8 @@ def plan(
         return
     if file is None:
         raise UsageError("a FILE is missing: edgesdk plan FILE; see edgesdk plan --help")
-    problem, given = _read(file, scenario, every=types is not None or bool(limit))
-    problem = _chosen(problem, file, scenario, target, types, limit or [])
+    problem, given = read_problem(file, scenario, every=types is not None or bool(limit))
+    problem = restrict_problem(problem, file, scenario, target, types, limit or [])
     if plot is not None and not what_if:
         raise UsageError("--plot draws the results of --what-if: add --what-if")
     if lost and earlier is None:
@@ -147,7 +150,7 @@ def plan(
         if earlier is None:
             found = _searched(problem, seconds, gap)
         else:
-            before = earlier_plan(_text(earlier), problem, file=str(earlier))
+            before = earlier_plan(plan_file_text(earlier), problem, file=str(earlier))
             if lost:
                 found = _repaired(problem, before, lost)
             else:
@@ -170,7 +173,11 @@ def _compare_with_paper(file: Path | None, scenario: str | None, *, as_json: boo
     deprecated.warn_on_command_line("edgesdk plan --paper")
     if scenario is not None:
         raise UsageError("--paper shows every scenario: leave --scenario out")
-    scenarios = builtin_scenarios() if file is None else read_scenarios(_text(file), file=str(file))
+    scenarios = (
+        builtin_scenarios()
+        if file is None
+        else read_scenarios(plan_file_text(file), file=str(file))
+    )
     document = paper_document(scenarios, clock=time.monotonic)
     if as_json:
         print_line(document)
@@ -199,72 +206,6 @@ def _repaired(problem: Problem, before: Plan, lost: list[str]) -> Plan:
     return repair(problem, before, lost)
 
 
-def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
-    """Reads a plan file and returns the problem with its parsed input. Raises ConfigError."""
-    text = _text(file)
-    form: Literal["json", "toml"] = "json" if _is_json(file, text) else "toml"
-    given = read_plan_input(text, file=str(file), form=form, prices=_prices_in_force)
-    return problem_of(given, estimate=_estimator(file.parent)), given
-
-
-def _read(file: Path, scenario: str | None, *, every: bool) -> tuple[Problem, PlanInput | None]:
-    """Returns the problem in *file* and its parsed input, which is None for a scenario file.
-
-    every: offer a scenario all machine types in the file, not only its own.
-    """
-    text = _text(file)
-    if not (_is_json(file, text) and '"instance_types"' in text and '"scenarios"' in text):
-        found = problem_and_input(file)
-        if scenario is not None:
-            raise UsageError(f"--scenario {scenario}: {file} has no scenarios")
-        return found
-    scenarios = read_scenarios(text, file=str(file))
-    names = list(scenarios.scenarios)
-    if scenario is None and len(names) != 1:
-        raise UsageError(f"{file} has scenarios {', '.join(names)}: name one with --scenario")
-    return scenario_problem(scenarios, scenario or names[0], all_types=every), None
-
-
-def _chosen(
-    problem: Problem,
-    file: Path,
-    scenario: str | None,
-    target: float | None,
-    types: str | None,
-    limits: list[str],
-) -> Problem:
-    """Returns *problem* with the ``--target``, ``--types`` and ``--limit`` options applied."""
-    if target is not None:
-        if not 1e-6 <= target <= 1:
-            raise UsageError(
-                f"--target {target}: expected a fraction above 0 and at most 1, such as 0.7"
-            )
-        problem = replace(problem, target_ppm=round(target * PPM))
-    known = [m.name for m in problem.machines]
-    given: dict[str, int] = {}
-    for text in limits:
-        name, _, number = text.rpartition("=")
-        if not number.isdigit() or len(number) > 9:
-            raise UsageError(f"--limit {text!r}: expected TYPE=N, such as c4.xlarge=5")
-        given[name] = int(number)
-    wanted = known if types in (None, "all") else [t.strip() for t in str(types).split(",")]
-    for name in (*wanted, *given):
-        if name not in known:
-            raise UsageError(f"there is no machine type {name!r} in {file}: {', '.join(known)}")
-    if types is None and given:  # the scenario's own types, plus those named in --limit
-        wanted = [*(m.name for m in _read(file, scenario, every=False)[0].machines), *given]
-    machines = [m for m in problem.machines if m.name in wanted]
-    names = frozenset(m.name for m in machines)
-    return replace(
-        problem,
-        machines=tuple(replace(m, limit=given.get(m.name, m.limit)) for m in machines),
-        classes=tuple(
-            c if c.machines is None else replace(c, machines=c.machines & names)
-            for c in problem.classes
-        ),
-    )
-
-
 def _what_if(
     file: Path, problem: Problem, given: PlanInput | None, plot: Path | None, as_json: bool
 ) -> None:
@@ -274,7 +215,7 @@ def _what_if(
     """
     with console.status("planning") as status:
         document = answer_what_if(
-            problem, given, time.monotonic, _estimator(file.parent), status.update
+            problem, given, time.monotonic, profile_estimator(file.parent), status.update
         )
     if plot is not None:
         curves = {
@@ -291,49 +232,6 @@ def _what_if(
         show_what_if(document)
 
 
-def _is_json(file: Path, text: str) -> bool:
-    return file.suffix == ".json" or (file.suffix != ".toml" and text.lstrip().startswith("{"))
-
-
-def _text(file: Path) -> str:
-    return read_text(file, most_mib=64, expected="a plan's input")
-
-
-def _estimator(folder: Path) -> Callable[[str, float, int, int], Estimate]:
-    """Returns a function that predicts a stream's requirements from a profile under *folder*."""
-
-    def estimate(path: str, fps: float, width: int, height: int) -> Estimate:
-        profile = load_profile(folder / path)
-        needs = profile.predict(fps, width, height)
-        shared = max(profile.resolutions, key=lambda r: r.fit.memory_shared).fit
-        return Estimate(
-            {"cpu": needs.cpu, "memory": needs.memory / 1e9, "accelerator": needs.accelerator},
-            {"cpu": shared.cpu_shared, "memory": shared.memory_shared / 1e9},
-            profile.evidence,
-            profile.source,
-        )
-
-    return estimate
-
-
-def _price_file() -> Path:
-    from edgesdk.runtime.node_spec import cache_directory  # half a second of imports
-
-    return cache_directory(NodeConfig()) / "prices.toml"
-
-
-def _prices_in_force() -> PriceList:
-    """Returns the downloaded price list, or the built-in one if that is newer or the only one."""
-    file = _price_file()
-    try:
-        fetched = read_prices(file.read_text(encoding="utf-8"), file=str(file))
-    except FileNotFoundError:
-        return builtin_prices()
-    except (OSError, UnicodeDecodeError, ConfigError) as error:
-        raise ConfigError(f"{error}\n{file}: remove it to use the built-in prices") from None
-    return max(builtin_prices(), fetched, key=lambda prices: prices.date)
-
-
 def _show_prices(*, refresh: bool, as_json: bool) -> None:
     """Prints the current price list. With *refresh*, downloads it first.
 
@@ -343,12 +241,12 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
         from edgesdk.provision.price_list import fetch_prices, keep_prices
 
         try:
-            keep_prices(fetch_prices(), _price_file())
+            keep_prices(fetch_prices(), price_file())
         except EdgeError:
-            before = _prices_in_force()
+            before = current_prices()
             print(f"still using the prices of {before.date} ({before.source})", file=sys.stderr)
             raise
-    prices = _prices_in_force()
+    prices = current_prices()
     if as_json:
         print_line(prices_document(prices))
         return
@@ -361,3 +259,6 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
             cells = "".join(f"{'-' if usd is None else format(usd, '.4g'):>14}" for usd in dollars)
             print(f"{name:16}{kind.cpu:6g}{kind.memory:8.1f}{cells}")
     print(f'to use a price in a plan file: price = "ec2:{regions[0]}/{name}"')
+
+
+deprecated.moved(__name__)

@@ -140,7 +140,7 @@ def portal(
 
 
 def _cluster(bundle: Path, peers: list[str] | None) -> JobCluster:
-    from edgesdk.cli.cluster import first_members
+    from edgesdk.cluster.administration import first_members
     from edgesdk.cluster.pki import Credentials
     from edgesdk.portal.cluster_jobs import JobCluster
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -14,10 +13,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from edgesdk.cli.cluster import cluster_headline, status_collector
-from edgesdk.cli.member_table import load_bar, members_table, share
+from edgesdk.cli.member_table import cluster_headline, load_bar, members_table, share
 from edgesdk.cli.options import Bundle, Peers, duration_option
-from edgesdk.errors import UsageError
+from edgesdk.cluster.administration import status_collector
+from edgesdk.integrations.pool_setup import pool_status
 from edgesdk.snapshot import PoolDocument, PoolView
 
 __all__ = ["app", "pool_table"]
@@ -25,7 +24,6 @@ __all__ = ["app", "pool_table"]
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
 _EVERY_S = 1.0
-_ASK_S = 3.0
 _CAUSES = {
     "busy": "no node had capacity",
     "loading": "the model was loading",
@@ -102,29 +100,7 @@ def _look_at_cluster(
 
 def look_at_pool() -> tuple[PoolDocument, RenderableType]:
     """Queries the web UI of this machine's ``edgesdk serve`` or ``join``."""
-    import httpx
-    import msgspec
-
-    from edgesdk.cli.serve import page_address
-
-    url = f"http://{page_address()}/pool"
-    token = os.environ.get("EDGESDK_WEB_TOKEN", "").strip()
-    headers = {"Authorization": f"Bearer {token}"} if token and token.isascii() else {}
-    try:
-        answer = httpx.get(url, headers=headers, timeout=_ASK_S, trust_env=False)
-        if answer.status_code == 401:
-            raise UsageError(
-                f"{url} needs the node's token: run edgesdk top as the node's user or root, or set "
-                "EDGESDK_WEB_TOKEN to the content of web.token in the node's state directory"
-            )
-        found = msgspec.json.decode(answer.content, type=PoolDocument)
-    except httpx.HTTPError:
-        raise UsageError(
-            "neither edgesdk serve nor edgesdk join is running on this machine; to show another "
-            "cluster, use --bundle FILE"
-        ) from None
-    except msgspec.DecodeError:
-        raise UsageError(f"the server at {url} is not this version of edgesdk") from None
+    found = pool_status()
     if found.pool is None:
         return found, Text(f"{found.node} has joined and is searching for the edgesdk serve node")
     return found, pool_table(found.pool)

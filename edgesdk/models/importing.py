@@ -5,7 +5,6 @@ folder.
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import re
 import shutil
@@ -15,7 +14,7 @@ import tempfile
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path, PurePosixPath
-from typing import Annotated
+from typing import Annotated, Any
 from urllib.parse import unquote, urlsplit
 
 import msgspec
@@ -100,13 +99,20 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
                 raise DigestMismatch(f"{model.name} has sha256 {found}, not {fragment[7:]}")
             draft = draft_card(model)
             name = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-._")[:100] or "model"
-            text = re.sub(r"(?m)^name = .*$", f'name = "{name}"', draft.text, count=1)
-            if source:
-                line = f"source = {json.dumps(source)}\n"
-                text = re.sub(r"(?m)^sha256 = .*\n", lambda m: m[0] + line, text, count=1)
-            return _keep(model, replace(draft, text=text))
+            return _keep(model, replace(draft, text=_named(draft.text, name, source)))
     except OSError as error:
         raise storage_error(error, root) from None
+
+
+def _named(card: str, name: str, source: str | None) -> str:
+    """Sets the model's *name* and its first variant's *source* in the draft *card*."""
+    import tomlkit
+
+    document: Any = tomlkit.parse(card)
+    document["name"] = name
+    if source:
+        document["variants"][0]["source"] = source
+    return tomlkit.dumps(document)
 
 
 def _folder(cache: Path, identity: str) -> Path:

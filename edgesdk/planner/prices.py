@@ -104,16 +104,14 @@ def read_prices(text: str, *, file: str) -> PriceList:
 
 def price_list_text(prices: PriceList) -> str:
     """Writes *prices* as the TOML that :func:`read_prices` reads."""
-    lines = [_GENERATED, f"schema = {prices.schema}", f"date = {_quoted(prices.date)}"]
-    lines += [f"source = {_quoted(prices.source)}"]
+    import tomlkit
+
+    types: dict[str, dict[str, object]] = {cloud: {} for cloud in prices.types}
     for cloud, kinds in prices.types.items():
         for name, kind in kinds.items():
-            lines += ["", f"[types.{_quoted(cloud)}.{_quoted(name)}]"]
-            lines += [f"{key} = {value:g}" for key, value in kind.capacity().items()]
-            each = (f"{_quoted(r)} = {usd:g}" for r, usd in kind.usd_per_hour.items())
-            lines += [f"usd_per_hour = {{ {', '.join(each)} }}"]
-    return "\n".join(lines) + "\n"
-
-
-def _quoted(text: str) -> str:
-    return msgspec.json.encode(text).decode()
+            regions = tomlkit.inline_table()
+            regions.update(kind.usd_per_hour)
+            types[cloud][name] = {**kind.capacity(), "usd_per_hour": regions}
+    document = tomlkit.parse(f"{_GENERATED}\n")
+    document.update(schema=prices.schema, date=prices.date, source=prices.source, types=types)
+    return tomlkit.dumps(document)

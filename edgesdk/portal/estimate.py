@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import math
 import time
 from collections.abc import Mapping
 from typing import Literal
 
 import msgspec
+import tomlkit
 
 from edgesdk.errors import PlanError
 from edgesdk.inference.host import cores
@@ -140,16 +140,17 @@ def estimate(
 
 def listed_machines(prices: PriceList) -> str:
     """Returns the machine types of a price list as tables of a plan file."""
-    return "\n".join(
-        f"[machines.{json.dumps(name)}]\nprice = {json.dumps(f'ec2:{_REGION}/{name}')}"
+    machines = {
+        name: {"price": f"ec2:{_REGION}/{name}"}
         for name, found in prices.types["ec2"].items()
         if _REGION in found.usd_per_hour and not found.accelerator
-    )
+    }
+    return tomlkit.dumps({"machines": machines})
 
 
 def toml_text(text: str) -> str:
-    """Returns *text*, which has no control characters, as a string of TOML."""
-    return json.dumps(text, ensure_ascii=False)  # TOML has no surrogate pair escapes
+    """Returns *text* as a string of TOML."""
+    return tomlkit.string(text).as_string()
 
 
 def plan_text(
@@ -163,19 +164,16 @@ def plan_text(
     """Returns a job's streams as tables of a plan file. Applying the plan also requires *app* and
     *cameras* (URIs by name).
     """
-    lines = [
-        f"[loads.{program}]",
-        f"needs = {{ memory = {need.base_memory:.6f} }}",
-        f"[streams.{program}]",
-        f"count = {count}",
-        f"fps = {fps!r}",
-        f"app = {toml_text(app)}",
-        f"needs = {{ cpu = {need.cpu(fps):.6f}, memory = {need.camera_memory:.6f} }}",
-        f"loads = [{json.dumps(program)}]",
-        f"[streams.{program}.cameras]",
-        *(f"{name} = {toml_text(uri)}" for name, uri in (cameras or {}).items()),
-    ]
-    return "\n".join(lines) + "\n"
+    stream = {
+        "count": count,
+        "fps": fps,
+        "app": app,
+        "needs": {"cpu": round(need.cpu(fps), 6), "memory": round(need.camera_memory, 6)},
+        "loads": [program],
+        "cameras": dict(cameras or {}),
+    }
+    load = {"needs": {"memory": round(need.base_memory, 6)}}
+    return tomlkit.dumps({"loads": {program: load}, "streams": {program: stream}})
 
 
 def _rented(text: str) -> tuple[dict[str, int], float] | None:

@@ -1,18 +1,12 @@
 """Runs a job as an ``edgesdk run`` process in its own directory.
 
-The process has its own session, so it outlives the portal. A restarted portal finds it by its
-working directory.
+The process outlives the portal, and a restarted portal adopts it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-import re
 import shutil
-import signal
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -22,9 +16,16 @@ from typing import Any, TypeVar
 import httpx
 import msgspec
 
-from edgesdk.files import write_atomically
+from edgesdk.config import (
+    ApplicationConfig,
+    CameraConfig,
+    Config,
+    ListenAddress,
+    NodeConfig,
+    WebConfig,
+)
+from edgesdk.host.process import NodeProcess
 from edgesdk.inference.host import cpu_seconds, proportional_bytes
-from edgesdk.portal.estimate import toml_text
 from edgesdk.portal.programs import Program
 from edgesdk.portal.results import FrameCounter
 from edgesdk.records import ErrorDocument, RunSummary
@@ -59,51 +60,31 @@ class JobProcess:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.results = folder / "results.jsonl"
-        self._config = folder / "node.toml"
-        self._summary = folder / "summary.json"
-        self._log = folder / "log.txt"
-        self._started: subprocess.Popen[bytes] | None = None
+        self._process = NodeProcess(folder)
+        self._summary = self._process.summary
         self.frame_counter = FrameCounter(self.results)
-        self._asked = 0  # the pid that already received SIGTERM
 
     def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
         """Writes the configuration. *cameras*: URIs (with passwords) by id."""
         self._copy_script(program)
-        lines = [
-            "schema = 1",
-            "[node]",
-            f'name = "job-{self.folder.name}"',
-            'state = "state"',
-            "[web]",
-            'listen = "127.0.0.1:0"',
-            "require_token = true",  # the portal's accounts decide who sees these cameras
-            f"[apps.{program.name}]",
-            f"app = {toml_text(program.address)}",
-            f"fps = {fps!r}",
-        ]
-        for camera, uri in cameras.items():
-            lines += [f"[cameras.c{camera}]", f"uri = {toml_text(uri)}"]
-        text = "\n".join(lines) + "\n"
-        write_atomically(self._config, text.encode(), mode=0o600)  # it has passwords
+        self._process.configure(
+            Config(
+                node=NodeConfig(name=f"job-{self.folder.name}", state="state"),
+                # The portal's accounts decide who sees these cameras.
+                web=WebConfig(listen=ListenAddress("127.0.0.1:0"), require_token=True),
+                apps={program.name: ApplicationConfig(app=program.address, fps=fps)},
+                cameras={f"c{camera}": CameraConfig(uri=uri) for camera, uri in cameras.items()},
+            )
+        )
 
     def command(self, seconds: float) -> list[str]:
         """Returns the command of ``edgesdk`` that does the job for *seconds*."""
-        words = ["run", "--config", self._config.name, "--out", self.results.name]
+        words = ["run", "--config", self._process.config.name, "--out", self.results.name]
         return [*words, "--duration", f"{seconds:.1f}", "--json"]
 
     def start(self, seconds: float) -> None:
         """Starts the process, which ends by itself after *seconds* of analysis."""
-        command = [sys.executable, "-m", "edgesdk.cli.entry", *self.command(seconds)]
-        with self._log.open("wb") as log, self._summary.open("wb") as out:
-            self._started = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=log,
-                cwd=self.folder,
-                start_new_session=True,
-                env={**os.environ, "NO_COLOR": "1"},
-            )
+        self._process.start(self.command(seconds), outlives=True)
 
     def _copy_script(self, program: Program) -> None:
         """Makes the folder. A script that is uploaded later does not change the job."""
@@ -113,29 +94,18 @@ class JobProcess:
             shutil.copyfile(program.script, copy)
 
     def running(self) -> bool:
-        return bool(self.pids())
+        return self._process.pid is not None
 
     def pids(self) -> Sequence[int]:
-        """Returns the processes whose working directory is the folder, the main process first."""
-        found = []
-        here = str(self.folder)
-        for entry in os.scandir("/proc"):
-            if entry.name.isdigit():
-                with contextlib.suppress(OSError):
-                    if os.readlink(f"/proc/{entry.name}/cwd") == here:
-                        found.append(int(entry.name))
-        if self._started is not None and not found:
-            self._started.poll()  # reap the zombie
-        return sorted(found, key=lambda pid: (_session(pid) != pid, pid))
+        """Returns the job's processes, the main process first."""
+        return self._process.pids()
 
     def stop(self, *, force: bool = False) -> None:
         """Sends SIGTERM to the main process once. With *force*, kills it and all its children."""
-        running = self.pids()
-        # A second SIGTERM would make it exit at once, without its last results.
-        for pid in running if force else {*running[:1]} - {self._asked}:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL if force else signal.SIGTERM)
-        self._asked = next(iter(running), 0)
+        if force:
+            self._process.kill()
+        else:
+            self._process.terminate()
 
     def usage(self) -> Usage | None:
         """Returns what the processes have used so far; None where none runs."""
@@ -215,18 +185,12 @@ class JobProcess:
         return 0
 
     def page(self) -> str:
-        """Returns the URL of the running node's web UI, read from its log; empty if there is
-        none.
-        """
-        found = re.search(r"previews: (http://\S+)", self.last_words(_LOG_END * 4))
-        return found[1] if found else ""
+        """Returns the URL of the running node's web UI; empty if there is none."""
+        return self._process.url or ""
 
     def last_words(self, most: int = _LOG_END) -> str:
         """Returns the end of the log, which may contain camera addresses."""
-        with contextlib.suppress(OSError), self._log.open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - most))
-            return log.read().decode(errors="replace")
-        return ""
+        return self._process.log_end(most)
 
 
 def _one(
@@ -236,9 +200,3 @@ def _one(
 ) -> dict[str, Any]:
     frames = Counter(results["frames"] if results else {}) | Counter(counted)
     return {"state": camera["state"], "reason": camera["reason"], "frames": frames}
-
-
-def _session(pid: int) -> int:
-    with contextlib.suppress(OSError):
-        return os.getsid(pid)
-    return 0

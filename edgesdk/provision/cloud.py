@@ -19,6 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import tomlkit
+
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.errors import ProviderError
 from edgesdk.provision.provider import Host, LaunchBackoff
@@ -264,12 +266,14 @@ def cloud_init(
 
     JSON is YAML, so the document needs no YAML library and no escaping of the bundle.
     """
-    config = (
-        'schema = 1\n[node]\nstate = "/var/lib/edgesdk"\ncache = "/var/cache/edgesdk"\n'
-        "programs = true\n"
-        f'[cluster]\nbundle = "/etc/edgesdk/node.bundle"\nlisten = "0.0.0.0:{_PORT}"\n'
-        f"seeds = {json.dumps(list(seeds))}\ndiscovery = false\n"
-    )
+    node = {"state": "/var/lib/edgesdk", "cache": "/var/cache/edgesdk", "programs": True}
+    cluster = {
+        "bundle": "/etc/edgesdk/node.bundle",
+        "listen": f"0.0.0.0:{_PORT}",
+        "seeds": list(seeds),
+        "discovery": False,
+    }
+    config = tomlkit.dumps({"schema": 1, "node": node, "cluster": cluster})
     unit = (
         "[Unit]\nAfter=network-online.target\nWants=network-online.target\n"
         "[Service]\nType=notify\nExecStart=/opt/edgesdk/bin/edgesdk agent "

@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from edgesdk.cli import doctor_accelerators
-from edgesdk.cli.bench import BenchDocument
-from edgesdk.cli.doctor_accelerators import check_accelerators
-from edgesdk.cli.doctor_checks import check_machine
+from edgesdk.diagnostics import accelerators as doctor_accelerators
+from edgesdk.diagnostics.accelerators import check_accelerators
+from edgesdk.diagnostics.system import check_machine
 from edgesdk.inference.host import processor
 from edgesdk.models.verify import VerifyResult
+from edgesdk.profiling.bench import BenchDocument
 from edgesdk.records import Check
 from edgesdk.testing import models
 

@@ -16,7 +16,8 @@ import msgspec
 import psutil
 import pytest
 
-from edgesdk.cli.demo import _fresh_results, demo_lines
+from edgesdk.cli.demo import demo_lines
+from edgesdk.demo.report import fresh_results
 from edgesdk.records import DemoSummary
 from tests.waiting import wait_for
 
@@ -126,5 +127,5 @@ def test_demo_writes_beside_results_that_are_there(tmp_path: Path) -> None:
     there = {"results.jsonl": '{"app":"people","camera":"street"}\n', "results-2.jsonl": "mine"}
     for name, text in there.items():
         (tmp_path / name).write_text(text)
-    assert _fresh_results(tmp_path) == tmp_path / "results-3.jsonl"
+    assert fresh_results(tmp_path) == tmp_path / "results-3.jsonl"
     assert {name: (tmp_path / name).read_text() for name in there} == there

@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 
 from edgesdk.cli import serve
-from edgesdk.cli.serve import join_command, write_config
+from edgesdk.cli.serve import join_command
 from edgesdk.cluster.join import JoinToken
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError
+from edgesdk.integrations import pool_setup
+from edgesdk.integrations.pool_setup import write_config
 
 
 def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:
@@ -67,8 +69,8 @@ def test_model_and_tiles_are_checked_and_reach_the_configuration(
 ) -> None:
     started: list[Path] = []
     monkeypatch.setattr(serve, "run_agent", lambda file, **options: started.append(file))
-    monkeypatch.setattr(serve, "_check_port", lambda **options: None)
-    monkeypatch.setattr(serve, "_runs_already", lambda: False)
+    monkeypatch.setattr(serve, "check_port", lambda **options: None)
+    monkeypatch.setattr(pool_setup, "_runs_already", lambda: False)
     assert "expected a detector" in in_process("serve", "--model", "text-angle")[2]
     assert "did you mean 'yolox-s'" in in_process("serve", "--model", "yoloxs")[2]
     assert in_process("serve", "--model", "yolox-s", "--tiles")[0] == 0

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.cli.service import service_unit
 from edgesdk.config import load_config
+from edgesdk.host.service import service_unit
 
 
 @pytest.fixture

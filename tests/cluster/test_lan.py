@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from edgesdk.cli.cluster import _push
+from edgesdk.cluster.administration import push_revocations
 from edgesdk.cluster.diagnosis import diagnose
 from edgesdk.cluster.pki_authority import Authority
 from tests.cluster.conftest import Cluster
@@ -67,6 +67,6 @@ def test_a_removal_finds_the_nodes_by_itself(
     cluster: Cluster, lan: Lan, nodes: list[NodeProcess]
 ) -> None:
     cluster.authority.remove("node-2")
-    told = lan.call(lambda: _push(cluster.authority, [], offline=False))
+    told = lan.call(lambda: push_revocations(cluster.authority, [], offline=False))
     assert "node-1" in {row.node for row in told}
     nodes[0].wait("left", "node-2", "removed")

@@ -12,9 +12,9 @@ import pytest
 import typer
 
 from edgesdk.assembly.member import member_of
-from edgesdk.cli.ask_cluster import ClusterNodes
 from edgesdk.cli.forget import forget
 from edgesdk.cli.history import query
+from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.config import parse_config
 from edgesdk.errors import HistoryError

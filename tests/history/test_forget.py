@@ -12,12 +12,12 @@ import pytest
 import typer
 
 from edgesdk.cli.forget import forget
-from edgesdk.cli.past import parse_span
 from edgesdk.durations import format_time
 from edgesdk.errors import UsageError
 from edgesdk.history.archive import Archive
 from edgesdk.history.forgetting import forget_span
 from edgesdk.history.query import ResultTables, pack_hour
+from edgesdk.history.spans import parse_span
 from tests.history.stored import (
     DAY,
     HOUR,

@@ -12,11 +12,11 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from libcloud.compute.drivers.dummy import DummyNodeDriver
 
-from edgesdk.cli.manage import _give_back
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.errors import ProviderError
 from edgesdk.provision.budget import Budget
 from edgesdk.provision.cloud import CloudMachines, Wheel, cloud_init, install_script, open_driver
+from edgesdk.provision.manager import release_machines
 from edgesdk.provision.provider import LaunchBackoff
 
 WHEEL = Wheel.parse(f"https://host/edgesdk-0.1.0-cp310-abi3-linux_x86_64.whl#sha256={'0' * 64}")
@@ -73,13 +73,13 @@ def test_machines_of_others_are_left_alone(cloud, driver):
 
 
 def test_what_a_job_rented_is_given_back_however_often_that_takes(cloud, driver, monkeypatch):
-    monkeypatch.setattr("edgesdk.cli.manage._TROUBLED_S", 0.0)
+    monkeypatch.setattr("edgesdk.provision.manager._TROUBLED_S", 0.0)
     account, names = Budget(1.0), [cloud.start("small"), cloud.start("small")]
     for name in names:
         account.rented(name, 0.1, 0.0)
     answers = [False, True, True]
     monkeypatch.setattr(driver, "destroy_node", lambda node: answers.pop(0) or 1 / 0)
-    _give_back(cloud, account)
+    release_machines(cloud, account, print)
     assert (answers, list(account.machines)) == ([], [])
 
 

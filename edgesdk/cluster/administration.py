@@ -1,0 +1,102 @@
+"""What an administrator does from outside the cluster: collect status and push revocations."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from edgesdk.errors import ClusterError, UsageError
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.pki_authority import Authority
+    from edgesdk.cluster.status import StatusCollector
+
+_LOOK_S, _ASK_S = 1.5, 2.0
+_PUSH_AT_ONCE = 16
+
+
+class PushRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of sending the revocation list to a node. *error* is empty on success."""
+
+    address: str
+    node: str
+    error: str
+
+
+def operator_of(bundle: Path | None) -> Credentials:
+    """Loads the credentials in *bundle*. The default is ``operator.bundle`` in
+    $EDGESDK_CLUSTER or the current directory.
+    """
+    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.pki_authority import default_folder
+
+    file = bundle or default_folder() / "operator.bundle"
+    if bundle is None and not file.exists():
+        raise UsageError(
+            f"{file}: no such file; run this in the directory that edgesdk cluster init created, "
+            "or set EDGESDK_CLUSTER=DIR"
+        )
+    return Credentials.load(file)
+
+
+def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusCollector:
+    """Creates a status collector that authenticates with *bundle*."""
+    from edgesdk.cluster.status import StatusCollector
+    from edgesdk.cluster.transport import request
+
+    credentials = operator_of(bundle)
+    return StatusCollector(
+        lambda address, verb, body: request(credentials, address, verb, body, timeout=_ASK_S),
+        credentials.fingerprint,
+        first_members(credentials, peers),
+    )
+
+
+def first_members(credentials: Credentials, peers: list[str] | None) -> list[tuple[str, int]]:
+    """Returns the addresses of *peers*, or by default those of discovered nodes and the local
+    agent.
+    """
+    from edgesdk.cluster.discovery import browse, parse_address
+
+    if peers:
+        return [parse_address(text) for text in peers]
+    members, _ = browse(credentials, _LOOK_S)
+    return [*((node.addresses[0], node.port) for node in members), ("127.0.0.1", 7440)]
+
+
+def push_revocations(
+    authority: Authority, addresses: list[tuple[str, int]], *, offline: bool
+) -> list[PushRow]:
+    """Sends the latest revocation list to *addresses* and to the nodes discovered on the LAN.
+
+    Reaching one node is enough, because nodes forward the list.
+    """
+    from edgesdk.cluster.discovery import browse
+    from edgesdk.cluster.pki import Credentials
+
+    if offline:
+        return []
+    operator = Credentials.load(authority.operator_bundle)
+    found = [(node.addresses[0], node.port) for node in browse(operator, _LOOK_S)[0]]
+    every = list(dict.fromkeys([*addresses, *found]))
+    with ThreadPoolExecutor(_PUSH_AT_ONCE) as pool:
+        told = list(pool.map(lambda a: _push_one(operator, a, authority.revoked_der), every))
+    # Only now, so that the removed node itself could still be notified.
+    operator.revocations.offer(authority.revoked_der)
+    return told
+
+
+def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> PushRow:
+    from edgesdk.cluster.transport import NodeClient
+
+    where = f"{address[0]}:{address[1]}"
+    try:
+        with NodeClient(operator, address, timeout=5) as client:
+            client.request("revoke", der)
+            return PushRow(address=where, node=client.subject.node_id, error="")
+    except ClusterError as error:
+        return PushRow(address=where, node="", error=str(error))

@@ -1,0 +1,78 @@
+"""Reads and writes the ``node.toml`` of a detector pool: a generated part, then the user's part."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from edgesdk.files import write_atomically
+from edgesdk.stores import check_version
+from edgesdk.toml import TOMLDecodeError, loads
+from edgesdk.toml.structs import read_document
+
+_FORMAT = 1  # the schema version of the pool's node.toml
+_OURS = "# edgesdk serve and join overwrite this part."
+_OUR_LINE = "# written by edgesdk"
+# Files of earlier releases are split at this line, so its wording is fixed.
+_YOURS = "# What stands below this line is yours, and stays."
+
+
+def _parts(file: Path) -> tuple[str, str]:
+    """Returns the generated part and the user's part of *file*."""
+    ours, _, theirs = (file.read_text() if file.exists() else "").rpartition(_YOURS)
+    return ours, theirs
+
+
+def user_tables(file: Path) -> dict[str, Any]:
+    """Returns the user's part of *file*, parsed. Raises ConfigError."""
+    ours, theirs = _parts(file)
+    # The empty lines keep the line numbers in errors correct.
+    return dict(read_document("\n" * ours.count("\n") + theirs, file=str(file)))
+
+
+def read_tables(file: Path) -> dict[str, dict[str, Any]]:
+    """Returns the merged tables of *file*; the user's part takes precedence. Raises ConfigError."""
+    found: dict[str, dict[str, Any]] = {}
+    for part in (read_document(_parts(file)[0], file=str(file)), user_tables(file)):
+        for name, keys in part.items():
+            if isinstance(keys, dict):
+                found[name] = found.get(name, {}) | keys
+    return found
+
+
+def check_schema(file: Path) -> None:
+    """Raises UsageError if a newer edgesdk wrote *file*."""
+    # Each part on its own: the user may repeat a generated table, which is invalid in one document.
+    for part in _parts(file):
+        with suppress(TOMLDecodeError):  # reported when the tables are read
+            if isinstance(found := loads(part).get("schema"), int):
+                check_version(file, found, _FORMAT)
+
+
+def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
+    """Replaces the generated settings of *file*, which ``edgesdk agent --config`` also accepts.
+
+    The user's settings and comments are preserved, and take precedence. TOML allows each table only
+    once, so generated keys are merged into the user's tables, with a marker. Raises ConfigError.
+    """
+    import tomlkit
+
+    user_tables(file)  # reports syntax errors with their lines
+    theirs: Any = tomlkit.parse(_parts(file)[1].strip("\n") + "\n")
+    for table in (one for one in theirs.values() if isinstance(one, tomlkit.items.Table)):
+        for key, item in list(table.value.body):
+            if key is not None and item.trivia.comment == _OUR_LINE:
+                del table[key]
+    ours = tomlkit.parse(f"{_OURS}\n")
+    ours["schema"] = _FORMAT
+    for name, entries in tables.items():
+        if name not in theirs:
+            ours[name] = entries
+        elif isinstance(theirs[name], dict):
+            for key in [key for key in entries if key not in theirs[name]]:
+                theirs[name][key] = tomlkit.item(entries[key]).comment(_OUR_LINE)
+    text = f"{tomlkit.dumps(ours)}\n{_YOURS}\n{tomlkit.dumps(theirs)}"
+    # Only its owner may read it: it may hold the broker's password.
+    write_atomically(file.resolve(), text.encode(), mode=0o600)

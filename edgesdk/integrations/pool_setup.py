@@ -1,0 +1,266 @@
+"""Sets up this machine as the server or a member of a detector pool, and queries that pool."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from edgesdk.errors import EdgeError, PeerError, UsageError
+from edgesdk.integrations.pool_config import check_schema, read_tables, user_tables, write_tables
+from edgesdk.snapshot import PoolDocument
+from edgesdk.stores import check_document
+
+FRIGATE_ENDPOINT = "tcp://127.0.0.1:5555"
+CONTAINER_SOCKET = "/socket/zmq_detector"
+_RUNTIMES = ("/run/docker.sock", "/run/podman/podman.sock")
+_SOCKET_PATH_MAX = 108
+HTTP_ADDRESS = "127.0.0.1:32168"
+_PAGE, _PAGES = "127.0.0.1:7480", range(7480, 7500)
+_PORT = 7440
+_ASK_S = 3.0
+
+
+def pool_folder() -> Path:
+    """Returns the directory of this machine's pool credentials, and of the CA if it runs
+    ``serve``.
+    """
+    from edgesdk.config import NodeConfig
+    from edgesdk.runtime.node_spec import state_directory
+
+    return state_directory(NodeConfig()) / "pool"
+
+
+def set_up_server(
+    *,
+    frigate: list[str] | None = None,
+    http: str = HTTP_ADDRESS,
+    mqtt: str | None = None,
+    model: str | None = None,
+    tiles: bool = False,
+) -> None:
+    """Creates the pool's CA, unless it exists, and writes ``node.toml`` in :func:`pool_folder`.
+
+    The arguments are the keys of ``[serve]``. Raises UsageError if this machine is in another pool.
+    """
+    from edgesdk.cluster.pki_authority import Authority
+
+    folder = pool_folder()
+    authority = folder / "authority"
+    if not authority.exists():
+        if (folder / "node.bundle").exists():
+            raise UsageError(
+                f"this machine is in another machine's pool; run edgesdk join to continue there, "
+                f"or rm -r {folder} to leave that pool"
+            )
+        folder.mkdir(parents=True, exist_ok=True)
+        made = Authority.create(authority, socket.gethostname())
+        made.add(_host_name(), out=folder / "node.bundle")
+    write_config(
+        folder,
+        cluster={"bundle": "node.bundle", "listen": f"0.0.0.0:{_PORT}"},
+        serve={
+            "frigate": frigate or [FRIGATE_ENDPOINT, *_container_endpoint(folder)],
+            "http": http,
+            "authority": "authority",
+        }
+        | ({"mqtt": mqtt} if mqtt else {})
+        | ({"model": model} if model else {})
+        | ({"tiles": True} if tiles else {}),
+    )
+
+
+def set_up_member(token: str | None, *, restarts: bool = False) -> None:
+    """Joins the pool that issued *token*, or without one the pool that was joined before, and
+    writes ``node.toml`` in :func:`pool_folder`. Raises EdgeError.
+
+    restarts: see :func:`check_port`.
+    """
+    from edgesdk.cluster.join import JoinToken, join_cluster
+    from edgesdk.cluster.pki import Credentials
+
+    folder = pool_folder()
+    bundle = folder / "node.bundle"
+    if (folder / "authority").exists():
+        raise UsageError(
+            "edgesdk serve was set up on this machine, so it is already part of its own pool: "
+            f"run edgesdk join on another machine, or rm -r {folder} to delete the pool"
+        )
+    if token is not None:
+        wanted = JoinToken.parse(token)
+        if bundle.exists():
+            raise UsageError(
+                f"this machine is in a pool already; run edgesdk join without a token to continue, "
+                f"or rm -r {folder} to leave it"
+            )
+        check_port(restarts=restarts)  # before the token is used up
+        folder.mkdir(parents=True, exist_ok=True)
+        seeds = join_cluster(wanted, _host_name(), bundle)
+    elif not bundle.exists():
+        raise UsageError(
+            "this machine is in no pool yet: run edgesdk invite on the machine where edgesdk "
+            "serve runs, then run the printed command here"
+        )
+    else:
+        check_port(restarts=restarts)
+        seeds = read_tables(folder / "node.toml").get("cluster", {}).get("seeds", [])
+    write_config(
+        folder,
+        # may differ from the host name, if that was taken
+        node={"name": Credentials.load(bundle).node_id},
+        cluster={"bundle": "node.bundle", "listen": f"0.0.0.0:{_PORT}", "seeds": seeds},
+    )
+
+
+def write_config(folder: Path, **tables: dict[str, Any]) -> None:
+    """Writes *tables* and a free web address to ``node.toml`` in *folder*."""
+    write_tables(folder / "node.toml", {"web": {"listen": _free_page()}, **tables})
+
+
+def pool_status() -> PoolDocument:
+    """Queries the web UI of this machine's ``edgesdk serve`` or ``join``. Raises UsageError."""
+    import httpx
+    import msgspec
+
+    url = f"http://{page_address()}/pool"
+    token = os.environ.get("EDGESDK_WEB_TOKEN", "").strip()
+    headers = {"Authorization": f"Bearer {token}"} if token and token.isascii() else {}
+    try:
+        answer = httpx.get(url, headers=headers, timeout=_ASK_S, trust_env=False)
+        if answer.status_code == 401:
+            raise UsageError(
+                f"{url} needs the node's token: run edgesdk top as the node's user or root, or set "
+                "EDGESDK_WEB_TOKEN to the content of web.token in the node's state directory"
+            )
+        found = msgspec.json.decode(answer.content, type=PoolDocument)
+    except httpx.HTTPError:
+        raise UsageError(
+            "neither edgesdk serve nor edgesdk join is running on this machine; to show another "
+            "cluster, use --bundle FILE"
+        ) from None
+    except msgspec.DecodeError:
+        raise UsageError(f"the server at {url} is not this version of edgesdk") from None
+    return found
+
+
+def checked_detector(reference: str) -> str:
+    """Returns *reference* in a form that resolves from any working directory.
+
+    Raises ModelError or UsageError unless it names a detector.
+    """
+    from edgesdk.models import ModelRegistry
+
+    cache = read_tables(pool_folder() / "node.toml").get("node", {}).get("cache")
+    registry = ModelRegistry(pool_folder() / Path(str(cache)).expanduser() if cache else None)
+    card = registry.resolve(reference)
+    if card.task != "detect":
+        raise UsageError(f"--model {reference}: its task is {card.task}; expected a detector")
+    return str(card.path.resolve()) if reference.endswith((".toml", ".json")) else reference
+
+
+def _container_endpoint(folder: Path) -> list[str]:
+    """Returns a Unix socket endpoint in *folder* for a containerised NVR, which cannot reach the
+    host's 127.0.0.1. Returns an empty list if there is no container runtime.
+    """
+    socket_file = f"{folder}{CONTAINER_SOCKET}"
+    found = any(Path(runtime).exists() for runtime in _RUNTIMES)
+    return [f"ipc://{socket_file}"] if found and len(socket_file) < _SOCKET_PATH_MAX else []
+
+
+def check_format(folder: Path) -> None:
+    """Raises UsageError if a newer edgesdk wrote the pool's state, which every start rewrites."""
+    from edgesdk.cluster.pki_authority import REGISTRY_FORMAT
+
+    check_schema(folder / "node.toml")
+    check_document(folder / "authority" / "cluster.json", REGISTRY_FORMAT)
+
+
+def check_port(*, restarts: bool) -> None:
+    """Raises UsageError if the cluster port is in use, unless edgesdk holds it and this command
+    *restarts* the service.
+    """
+    port = _member_port()
+    if not _is_taken("0.0.0.0", port):  # noqa: S104
+        return
+    if _runs_already():
+        if restarts:
+            return
+        raise UsageError(
+            "edgesdk is already running on this machine: edgesdk top shows its status, and "
+            "edgesdk invite adds a node; stop the service with: sudo systemctl stop edgesdk"
+        )
+    file = pool_folder() / "node.toml"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    listen = f'listen = "0.0.0.0:{port + 10}"'
+    how = f"printf '[cluster]\\n{listen}\\n' >> {file}"
+    if "cluster" in user_tables(file):  # TOML allows each table only once
+        how = f"{listen} in [cluster] of {file}"
+    raise UsageError(
+        f"another program is using TCP port {port} (see sudo ss -ltnp): stop it, or use another "
+        f"port: {how}"
+    )
+
+
+def _runs_already() -> bool:
+    try:
+        pool_status()
+    except UsageError:
+        return False
+    return True
+
+
+def _is_taken(host: str, port: int) -> bool:
+    try:
+        socket.create_server((host, port)).close()
+    except OSError:
+        return True
+    return False
+
+
+def _member_port() -> int:
+    """Returns the port on which peers reach the local agent."""
+    listen = read_tables(pool_folder() / "node.toml").get("cluster", {}).get("listen", "")
+    port = str(listen).rpartition(":")[2]
+    return int(port) if port.isdecimal() else _PORT
+
+
+def page_address() -> str:
+    """Returns the ``HOST:PORT`` of the web UI of the local ``edgesdk serve`` or ``join``."""
+    with suppress(EdgeError, OSError):  # it may belong to another user, who runs it as a service
+        return str(read_tables(pool_folder() / "node.toml").get("web", {}).get("listen", _PAGE))
+    return _PAGE
+
+
+def ask_for_token(authority: Path) -> str:
+    """Requests a join token from the local ``edgesdk serve``."""
+    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.transport import request
+
+    if not authority.exists():
+        raise UsageError(
+            "edgesdk serve is not running on this machine; run edgesdk invite where it is"
+        )
+    operator = Credentials.load(authority / "operator.bundle")
+    try:
+        return str(request(operator, ("127.0.0.1", _member_port()), "invite", None))
+    except PeerError as error:
+        if error.cause != "not listening":
+            raise
+        raise UsageError("edgesdk serve is not running: start it, and it prints a token") from None
+
+
+def _host_name() -> str:
+    from edgesdk.config import NodeConfig
+    from edgesdk.runtime.node_spec import node_name
+
+    return node_name(NodeConfig()).replace(".", "-")[:50]
+
+
+def _free_page() -> str:
+    """Returns the web UI's address: the default port, or the next free one."""
+    if _runs_already():  # and is about to be restarted as a service
+        return page_address()
+    host = _PAGE.rpartition(":")[0]
+    return next((f"{host}:{port}" for port in _PAGES if not _is_taken(host, port)), _PAGE)
