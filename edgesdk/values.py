@@ -30,10 +30,13 @@ __all__ = [
 JsonValue = Any  # any value that the json module can write
 # The built-in keys of a detection in a record, which attributes must not use.
 OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
+_PLAIN = frozenset({int, float, str, bool, type(None)})
 
 
 def plain(value: Any) -> JsonValue:
     """Converts numpy scalars, arrays and images in *value* to JSON-compatible types."""
+    if type(value) in _PLAIN:
+        return value
     if isinstance(value, (np.generic, np.ndarray)):
         return value.tolist()
     if isinstance(value, Picture):
@@ -77,15 +80,20 @@ class Detections:
         """Returns the rows selected by a boolean mask or an index array, in that order."""
         found = np.asarray(rows) if len(rows) else np.zeros(0, np.intp)
         index = np.flatnonzero(found) if found.dtype == np.bool_ else found
+        listed = index.tolist()
         return replace(
             self,
             boxes=self.boxes[index],
             scores=self.scores[index],
             label_ids=self.label_ids[index],
-            labels=tuple(self.labels[i] for i in index),
+            labels=tuple([self.labels[i] for i in listed]),
             track_ids=None if self.track_ids is None else self.track_ids[index],
-            attributes={k: tuple(v[i] for i in index) for k, v in self.attributes.items()},
+            attributes={k: tuple([v[i] for i in listed]) for k, v in self.attributes.items()},
         )
+
+    def with_track_ids(self, track_ids: NDArray[np.int64]) -> Detections:
+        """Returns a copy with *track_ids*, one per row. It shares the other columns."""
+        return replace(self, track_ids=track_ids)
 
     def with_attribute(self, name: str, column: tuple[JsonValue, ...]) -> Detections:
         """Returns a copy with an additional column; *column* has one entry per row."""
@@ -132,18 +140,28 @@ class Detections:
 
     def to_json(self) -> JsonValue:
         """Returns ``{"type": "detections", "items": [...]}``, with one item per row."""
-        rows = []
-        for i in range(len(self)):
-            row: dict[str, JsonValue] = {
-                "box": [round(float(v), 2) for v in self.boxes[i]],
-                "score": round(float(self.scores[i]), 5),
-                "label_id": int(self.label_ids[i]),
+        # Lists, because reading an array item by item costs more than the rest together.
+        boxes, scores, ids = _listed(self.boxes), _listed(self.scores), _listed(self.label_ids)
+        tracks = None if self.track_ids is None else _listed(self.track_ids)
+        rows = [
+            {
+                "box": [round(float(v), 2) for v in boxes[i]],
+                "score": round(float(score), 5),
+                "label_id": int(ids[i]),
                 "label": self.labels[i],
-                "track_id": None if self.track_ids is None else int(self.track_ids[i]),
+                "track_id": None if tracks is None else int(tracks[i]),
             }
-            row.update({name: plain(column[i]) for name, column in self.attributes.items()})
-            rows.append(row)
+            for i, score in enumerate(scores)
+        ]
+        for name, column in self.attributes.items():
+            for i, row in enumerate(rows):
+                row[name] = plain(column[i])
         return {"type": "detections", "items": rows}
+
+
+def _listed(column: Any) -> Any:
+    """Returns an array as a list. A custom operator may have given a list already."""
+    return column.tolist() if isinstance(column, np.ndarray) else column
 
 
 def _column(values: tuple[JsonValue, ...]) -> NDArray[Any]:

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.core._native import lib
+from edgesdk.core.images import ImagePlanes, TensorFormat, check_yuv
 
 Plane = NDArray[np.uint8]
 
-# The weights of red and blue in luma.
-_WEIGHTS = {lib.EDGE_COLOUR_BT709: (0.2126, 0.0722), lib.EDGE_COLOUR_BT2020: (0.2627, 0.0593)}
-_BT601 = (0.299, 0.114)
-
 
 class YuvImage:
-    """Holds read-only views of the planes of an I420 or NV12 image. The views keep their memory,
-    such as a ring slot, alive.
+    """Holds views of the planes of an I420 or NV12 image, and never writes to them. The views keep
+    their memory, such as a ring slot, alive. Raises ValueError if the planes do not fit together.
 
     Attributes:
         luma: uint8 ``[height, width]``, in the image's range.
@@ -33,6 +29,7 @@ class YuvImage:
     def __init__(
         self, luma: Plane, u: Plane, v: Plane, colour_space: int = 0, colour_range: int = 0
     ) -> None:
+        check_yuv(luma, u, v)
         self.luma, self.u, self.v = luma, u, v
         self.colour_space, self.colour_range = colour_space, colour_range
         self.shape = (*luma.shape, 3)
@@ -52,26 +49,42 @@ class YuvImage:
         """Wraps *data*, uint8 ``[n]`` in the ring's layout: *height* luma rows of *stride* bytes,
         then U and V with ``stride / 2`` bytes per row, or with *nv12* interleaved in *stride*.
 
-        Raises ValueError if *data* is too short.
+        Raises ValueError if *stride* or *data* is too short.
         """
-        half, start = ((height + 1) // 2, (width + 1) // 2), height * stride
+        rows, columns = (height + 1) // 2, (width + 1) // 2
         steps = (stride, 2) if nv12 else (stride // 2, 1)
+        u_at = height * stride
+        v_at = u_at + (1 if nv12 else rows * steps[0])
+        end = v_at + (rows - 1) * steps[0] + (columns - 1) * steps[1] + 1
+        if min(width, height) < 1 or stride < 2 * columns or end > data.nbytes:
+            raise ValueError(
+                f"{data.nbytes} bytes do not match {width}x{height} {'NV12' if nv12 else 'I420'} "
+                f"with {stride} bytes per row"
+            )
         luma: Plane = np.ndarray((height, width), np.uint8, data, 0, (stride, 1))
-        u: Plane = np.ndarray(half, np.uint8, data, start, steps)
-        v: Plane = np.ndarray(
-            half, np.uint8, data, start + (1 if nv12 else half[0] * steps[0]), steps
-        )
+        u: Plane = np.ndarray((rows, columns), np.uint8, data, u_at, steps)
+        v: Plane = np.ndarray((rows, columns), np.uint8, data, v_at, steps)
         return cls(luma, u, v, colour_space, colour_range)
 
-    def to_bgr(self, box: Any = None) -> Plane:
-        """Returns new uint8 ``[height, width, 3]`` BGR pixels of *box*: whole pixels x1, y1, x2, y2
-        within the image, or None for all of it."""
-        x1, y1, x2, y2 = (0, 0, self.shape[1], self.shape[0]) if box is None else box
-        red, blue = _WEIGHTS.get(self.colour_space, _BT601)
-        at = np.ix_(np.arange(y1, y2) // 2, np.arange(x1, x2) // 2)
-        y, u, v = self.luma[y1:y2, x1:x2].astype(np.float32), self.u[at] - 128.0, self.v[at] - 128.0
-        if self.colour_range != lib.EDGE_RANGE_FULL:
-            y, u, v = (y - 16) * (255 / 219), u * (255 / 224), v * (255 / 224)
-        b, r = y + 2 * (1 - blue) * u, y + 2 * (1 - red) * v
-        g = (y - red * r - blue * b) / (1 - red - blue)
-        return np.asarray(np.clip(np.rint(np.stack([b, g, r], 2)), 0, 255), np.uint8)
+    def planes(self) -> ImagePlanes:
+        """Describes the image to the kernels."""
+        return ImagePlanes.of_yuv((self.luma, self.u, self.v), self.colour_space, self.colour_range)
+
+    def to_bgr(
+        self, box: Sequence[int] | None = None, size: tuple[int, int] | None = None
+    ) -> Plane:
+        """Returns new uint8 ``[height, width, 3]`` BGR pixels.
+
+        Args:
+            box: The part to convert, as whole pixels x1, y1, x2, y2; by default all.
+            size: The width and height to resize it to, bilinearly.
+
+        Raises ValueError if *box* is empty or not within the image.
+        """
+        height, width = self.shape[:2]
+        x1, y1, x2, y2 = (0, 0, width, height) if box is None else map(int, box)
+        if not (0 <= x1 < x2 <= width and 0 <= y1 < y2 <= height):
+            raise ValueError(f"the box {box} is empty or not within a {width}x{height} image")
+        part = (x1, y1, x2 - x1, y2 - y1)
+        size = size or part[2:]
+        return TensorFormat(*size, "BGR").convert(self.planes(), part, (0, 0, *size))

@@ -36,7 +36,6 @@ from edgesdk.models.card_schema import (
 )
 from edgesdk.models.features import FeatureEncoder
 from edgesdk.models.metadata import labels_of
-from edgesdk.models.postprocess.boxes import ScoredBoxes, suppress
 from edgesdk.models.postprocess.classification import classify, embed
 from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
@@ -119,7 +118,8 @@ class Codec:
         Args:
             images: Results of shrink(), or tuples of uint8 pixels, their colour (``BGR``, ``RGB``,
                 ``GRAY``, ``NV12`` or ``I420``) and a box x1, y1, x2, y2 in frame pixels (None for
-                the whole frame). A head takes its backbone's outputs for each image.
+                the whole frame). A ``YuvImage`` may replace the pixels; the colour is then
+                ignored. A head takes its backbone's outputs for each image.
             batch: The tensor's batch size, by default the number of images. Unused rows are zero.
         """
         n = len(images) if batch is None else batch
@@ -181,9 +181,10 @@ class Codec:
             return [replace(one, heads=all_) for one, all_ in zip(first, whole, strict=True)]
         assert self._detector is not None
         threshold = decode.score if score is None else score
+        found = self._detector.detect(roles, [at.mapping for at in geometries], threshold, iou)
         return [
-            self._detections(self._detector.find(roles, i, threshold), geometry, iou)
-            for i, geometry in enumerate(geometries)
+            Detections(boxes, scores, ids, tuple(map(self._name_of, ids.tolist())))
+            for boxes, scores, ids in found
         ]
 
     def bind(self, outputs: Mapping[str, Any]) -> Binding:
@@ -284,30 +285,6 @@ class Codec:
             text = "%s: the model reports the class %d, which the card has no label for"
             log.warning(text, self.card.name, label_id)
         return str(label_id)
-
-    def _detections(self, found: ScoredBoxes, geometry: Geometry, iou: float | None) -> Detections:
-        decode = self.card.decode
-        assert not isinstance(decode, Classify | Embed | Raw)
-        if not len(found.scores):
-            return Detections.empty()
-        if decode.ignore:
-            found = found.take(~np.isin(found.classes + self._offset, decode.ignore))
-        own_iou = getattr(decode, "iou", None)
-        if own_iou is None:
-            order = np.argsort(-found.scores, kind="stable")[: decode.max_detections]
-            found = found.take(order)
-        else:
-            found = suppress(
-                found,
-                iou=own_iou if iou is None else iou,
-                agnostic=getattr(decode, "agnostic", False),
-                keep=decode.max_detections,
-            )
-        boxes = geometry.to_frame(found.boxes)
-        solid = (boxes[:, 2] > boxes[:, 0]) & (boxes[:, 3] > boxes[:, 1])
-        found, boxes = found.take(solid), boxes[solid]
-        ids = found.classes + np.int32(self._offset)
-        return Detections(boxes, found.scores, ids, tuple(map(self._name_of, ids.tolist())))
 
 
 def _as_decoded(card: ModelCard, variant: Variant) -> tuple[ModelCard, Variant]:

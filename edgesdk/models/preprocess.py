@@ -1,12 +1,10 @@
 """Converts frames to input tensors: crop, resize, colour conversion, normalisation and
-quantisation, in one pass where possible.
+quantisation, in one pass of a C kernel. Only interpolations other than linear use OpenCV.
 
 Coordinates are continuous: pixel *i* covers ``[i, i + 1)``. With that convention a resize by *s*
 maps edge to edge, ``x * s``, and agrees with the half-pixel centres that ``cv2.resize`` samples at.
 
-Pixels are 8-bit, so mean, scale and quantisation reduce to a function of 256 values per channel. It
-is applied as an in-place affine map if it is the same for all channels, and as a lookup table
-otherwise.
+Pixels are 8-bit, so mean, scale and quantisation reduce to a function of 256 values per channel.
 """
 
 from __future__ import annotations
@@ -19,31 +17,16 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-import cv2
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.boxes import FrameMapping
+from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import InputMismatch
-from edgesdk.inference import Quantisation
 from edgesdk.models.card import layout_of, size_of
 from edgesdk.models.card_schema import InputTensor
 
-_INTERPOLATION = {
-    "linear": cv2.INTER_LINEAR,
-    "nearest": cv2.INTER_NEAREST,
-    "area": cv2.INTER_AREA,
-    "cubic": cv2.INTER_CUBIC,
-}
-_TO_BGR = {"NV12": cv2.COLOR_YUV2BGR_NV12, "I420": cv2.COLOR_YUV2BGR_I420}
-_CONVERT = {
-    ("BGR", "RGB"): cv2.COLOR_BGR2RGB,
-    ("RGB", "BGR"): cv2.COLOR_RGB2BGR,
-    ("BGR", "GRAY"): cv2.COLOR_BGR2GRAY,
-    ("RGB", "GRAY"): cv2.COLOR_RGB2GRAY,
-    ("GRAY", "BGR"): cv2.COLOR_GRAY2BGR,
-    ("GRAY", "RGB"): cv2.COLOR_GRAY2RGB,
-}
 _POOL_LIMIT = 40  # a full batch of single images for each lane
 
 
@@ -60,6 +43,12 @@ class Geometry:
     origin_y: float
     step_x: float
     step_y: float
+
+    @property
+    def mapping(self) -> FrameMapping:
+        """The same numbers, as the box kernels take them."""
+        size = self.frame_width, self.frame_height
+        return size, (self.origin_x, self.origin_y), (self.step_x, self.step_y)
 
     def to_frame(self, boxes: NDArray[np.float32]) -> NDArray[np.float32]:
         """Converts boxes ``[n, 4]`` in input pixels to frame pixels, clipped to the frame."""
@@ -149,7 +138,7 @@ Image = tuple[NDArray[np.uint8] | YuvImage, Any, Any] | ResizedImage
 
 
 class ImageEncoder:
-    """Fills one image input. Thread-safe: scratch memory is per thread.
+    """Fills one image input. Thread-safe.
 
     The caller owns a returned array until its last reference is gone. The memory is then reused,
     because first touching a fresh megabyte costs as much as resizing into it.
@@ -166,46 +155,23 @@ class ImageEncoder:
         self._spec = spec
         self._pad = 114 if spec.pad is None else spec.pad
         self._centred = align == "centre"
-        self._interpolation = _INTERPOLATION[spec.interpolation]
-        mean = np.broadcast_to(
-            np.asarray(0 if spec.mean is None else spec.mean, np.float64), spec.channels
+        size = self.width, self.height
+        self._whole = (0, 0, *size)
+        self._small = TensorFormat(*size, self._colour, pad=self._pad)
+        self._tensor = TensorFormat(
+            *size, spec.colour, planar=self.layout == "NCHW", pad=self._pad, **_normalisation(spec)
         )
-        scale = np.broadcast_to(
-            np.asarray(1 if spec.scale is None else spec.scale, np.float64), spec.channels
-        )
-        self._factor = (1.0 / scale).astype(np.float32)
-        self._shift = (-mean / scale).astype(np.float32)
-        self._uniform = bool((self._factor == self._factor[0]).all()) and bool(
-            (self._shift == self._shift[0]).all()
-        )
-        self._table = self._make_table(mean, scale, spec.quantisation)
-        self._direct = (
-            self.layout == "NHWC"
-            and self._table is None
-            and self.dtype == np.dtype(np.uint8)
-            and spec.channels == self.channels
-        )
-        self._scratch = threading.local()
         self._pool: list[NDArray[Any]] = []
         self._pool_lock = threading.Lock()
 
     def encode(self, images: Sequence[Image], batch: int) -> tuple[NDArray[Any], list[Geometry]]:
         """Returns the tensor ``[batch, ...]`` of *images*, zero after the last, and geometries."""
         out = self._take(batch)
-        out[len(images) :] = 0
-        geometries = []
-        for image, row in zip(images, out, strict=False):
-            if isinstance(image, ResizedImage):
-                small, geometry = image
-                self.check(small)
-                if self._direct:
-                    np.copyto(row, small)
-            else:
-                small = row if self._direct else self._scratch_image("resized", self.channels)
-                geometry = self._resize(image, small)
-            if not self._direct:
-                self._normalise(small, row)
-            geometries.append(geometry)
+        if len(images) < batch:
+            out[len(images) :] = 0
+        planned = [self._plan(image) for image in images]
+        self._tensor.fill(out, [job for job, _ in planned])
+        geometries = [geometry for _, geometry in planned]
         return out if len(self._spec.shape) == 4 else out.reshape(-1, *out.shape[2:]), geometries
 
     def shrink(self, images: Sequence[Image]) -> list[ResizedImage]:
@@ -215,8 +181,8 @@ class ImageEncoder:
         small = []
         for image in images:
             if not isinstance(image, ResizedImage):
-                target = np.empty((self.height, self.width, self.channels), np.uint8)
-                image = ResizedImage(target, self._resize(image, target))
+                job, geometry = self._plan(image)
+                image = ResizedImage(self._small.convert(*job), geometry)
             small.append(image)
         return small
 
@@ -243,121 +209,36 @@ class ImageEncoder:
                 f"an image {image.shape} of {image.dtype} does not fit an input {expected} of uint8"
             )
 
-    def _resize(self, image: tuple[Any, Any, Any], target: NDArray[Any]) -> Geometry:
-        """Writes *image*, in the model's colour and size, into *target* ``[height, width,
-        channels]``; returns where it lies in its frame."""
+    def _plan(self, image: Image) -> tuple[tuple[ImagePlanes, Rectangle, Rectangle], Geometry]:
+        """Returns the kernel's job for *image*, and where the result lies in its frame."""
+        if isinstance(image, ResizedImage):
+            self.check(image.image)
+            planes = ImagePlanes.of_pixels(image.image, self._colour)
+            return (planes, self._whole, self._whole), image.geometry
         pixels, colour, box = image
         colour = getattr(colour, "name", colour)
-        if isinstance(pixels, YuvImage):
-            pixels, colour = pixels.to_bgr(), "BGR"
-        elif colour in _TO_BGR:
-            pixels, colour = _u8(cv2.cvtColor(pixels, _TO_BGR[colour])), "BGR"
-        elif colour not in ("BGR", "RGB", "GRAY"):
-            raise ValueError(f"an image is BGR, RGB, GRAY, NV12 or I420, not {colour}")
-        height, width = pixels.shape[:2]
+        if not isinstance(pixels, YuvImage) and colour not in ("BGR", "RGB", "GRAY"):
+            pixels = _as_yuv(pixels, colour)
+        planes = _planes_of(pixels, colour)
         at = place(
-            region_of(box, width, height),
+            region_of(box, planes.width, planes.height),
             self.width,
             self.height,
             resize=self._spec.resize,
             centred=self._centred,
             crop_fraction=self._spec.crop_fraction,
         )
+        geometry = at.geometry(planes.width, planes.height)
         x1, y1, x2, y2 = at.region
-        source = pixels[y1:y2, x1:x2]
-        convert = _CONVERT.get((colour, self._colour))
-        size = (at.width, at.height)
-        if size != (self.width, self.height):
-            target[...] = self._pad
-            target = target[at.top : at.top + at.height, at.left : at.left + at.width]
-        if source.shape[:2] != target.shape[:2]:
-            between = target
-            if convert is not None:
-                channels = 1 if source.ndim == 2 else source.shape[2]
-                between = self._scratch_image("between", channels)[: at.height, : at.width]
-            how = self._interpolation
-            source = _u8(cv2.resize(source, size, dst=_for_cv2(between), interpolation=how))
-        if convert is not None:
-            source = _u8(cv2.cvtColor(source, convert, dst=_for_cv2(target)))
-        # cv2 writes into dst if its layout is suitable, and otherwise returns a new array.
-        if not np.shares_memory(source, target):
-            np.copyto(target, source.reshape(target.shape))
-        return at.geometry(width, height)
-
-    def _normalise(self, pixels: NDArray[np.uint8], out: NDArray[Any]) -> None:
-        """8-bit *pixels* ``[h, w, c]`` as values of the input's dtype and layout, into *out*."""
-        if self._spec.channels > self.channels:
-            pixels = _u8(cv2.cvtColor(pixels, cv2.COLOR_BGR2BGRA))
-        if self.layout == "NCHW":
-            planes = [pixels[..., 0]] if self.channels == 1 else cv2.split(pixels)
-            for c, plane in enumerate(planes):
-                self._map_plane(_u8(plane), out[c], c)
-        elif self.channels == 1:
-            self._map_plane(pixels[..., 0], out[..., 0], 0)
-        elif self._table is None:
-            np.copyto(out, pixels)
-        elif self.dtype.itemsize == 1 or not self._uniform:
-            table = self._table.T.reshape(1, 256, self._spec.channels)
-            mapped = cv2.LUT(pixels, np.ascontiguousarray(table))
-            np.copyto(out, mapped.view(out.dtype) if out.dtype == np.int8 else mapped)
-        else:
-            self._affine(pixels, out, 0)
-
-    def _map_plane(self, plane: NDArray[np.uint8], out: NDArray[Any], channel: int) -> None:
-        if self._table is None:
-            np.copyto(out, plane)
-        elif self.dtype.itemsize == 1:
-            mapped = cv2.LUT(plane, np.ascontiguousarray(self._table[channel]))
-            np.copyto(out, mapped.view(np.int8) if out.dtype == np.int8 else mapped)
-        else:
-            self._affine(plane, out, channel)
-
-    def _affine(self, pixels: NDArray[np.uint8], out: NDArray[Any], channel: int) -> None:
-        factor, shift = self._factor[channel], self._shift[channel]
-        work = out if out.dtype == np.float32 else np.empty(out.shape, np.float32)
-        np.copyto(work, pixels)
-        if factor != 1:
-            np.multiply(work, factor, out=work)
-        if shift != 0:
-            np.add(work, shift, out=work)
-        if work is not out:
-            np.copyto(out, work, casting="same_kind")
-
-    def _make_table(
-        self, mean: NDArray[Any], scale: NDArray[Any], quantisation: Quantisation | None
-    ) -> NDArray[Any] | None:
-        """Returns the lookup table ``[channels, 256]`` of pixel values; None if pixels are used
-        unchanged.
-
-        8-bit inputs without mean and scale take pixels unchanged (int8: minus 128), regardless of
-        the file's quantisation, as is conventional for image models.
-        """
-        normalised = self._spec.mean is not None or self._spec.scale is not None
-        real = (np.arange(256.0)[None, :] - mean[:, None]) / scale[:, None]
-        if self.dtype.kind == "f":
-            return np.asarray(real, np.float32)
-        if not normalised:
-            if self.dtype != np.int8:
-                return None
-            return np.broadcast_to(np.arange(256, dtype=np.uint8) ^ 128, (self._spec.channels, 256))
-        info = np.iinfo(self.dtype)
-        if quantisation is not None:
-            real = real / quantisation.scale + quantisation.zero_point
-        whole = np.clip(np.round(real), info.min, info.max).astype(self.dtype)
-        return np.asarray(whole.view(np.uint8))
-
-    def _scratch_image(self, use: str, channels: int) -> NDArray[np.uint8]:
-        key = f"{use}{channels}"
-        held: NDArray[np.uint8] | None = getattr(self._scratch, key, None)
-        if held is None:
-            held = np.empty((self.height, self.width, channels), np.uint8)
-            setattr(self._scratch, key, held)
-        return held
+        part, to = (x1, y1, x2 - x1, y2 - y1), (at.left, at.top, at.width, at.height)
+        if self._spec.interpolation != "linear" and part[2:] != to[2:]:
+            planes = _resized_by_opencv(pixels, colour, at, self._spec.interpolation)
+            part = (0, 0, at.width, at.height)
+        return (planes, part, to), geometry
 
     def _take(self, batch: int) -> NDArray[Any]:
         """Returns an array for the caller, reusing one that is no longer referenced."""
-        size, channels = (self.height, self.width), self._spec.channels
-        shape = (batch, *size, channels) if self.layout == "NHWC" else (batch, channels, *size)
+        shape = (batch, *self._tensor.shape)
         with self._pool_lock:
             for i in range(len(self._pool)):
                 # 2: the pool's reference and the argument of getrefcount itself
@@ -370,11 +251,57 @@ class ImageEncoder:
             return fresh
 
 
-def _for_cv2(target: NDArray[Any]) -> NDArray[Any]:
-    return target[..., 0] if target.shape[-1] == 1 else target
+def _normalisation(spec: InputTensor) -> dict[str, Any]:
+    """Returns the arguments of TensorFormat that map pixel values to the input's values.
+
+    Integer inputs without mean and scale take pixels unchanged (int8: minus 128), regardless of the
+    file's quantisation, as is conventional for image models.
+    """
+    dtype = np.dtype(spec.dtype)
+    mean, scale = (
+        np.broadcast_to(np.asarray(default if given is None else given, np.float64), spec.channels)
+        for given, default in ((spec.mean, 0), (spec.scale, 1))
+    )
+    if dtype.kind == "f":
+        factor, shift = (1.0 / scale).astype(np.float32), (-mean / scale).astype(np.float32)
+        return {"affine": (factor, shift), "dtype": dtype}
+    real = (np.arange(256.0) - mean[:, None]) / scale[:, None]
+    if spec.mean is None and spec.scale is None:
+        if dtype == np.uint8:
+            return {}
+        real -= 128 if dtype == np.int8 else 0
+    elif spec.quantisation is not None:
+        real = real / spec.quantisation.scale + spec.quantisation.zero_point
+    limits = np.iinfo(dtype)
+    return {"table": np.clip(np.round(real), limits.min, limits.max).astype(dtype)}
 
 
-def _u8(image: Any) -> NDArray[np.uint8]:
-    """What cv2 returns, whose stubs do not know its dtype."""
-    pixels: NDArray[np.uint8] = image
-    return pixels
+def _as_yuv(rows: NDArray[np.uint8], colour: object) -> YuvImage:
+    """Wraps an NV12 or I420 image in OpenCV's form, ``[height * 3 / 2, width]``."""
+    if colour not in ("NV12", "I420"):
+        raise ValueError(f"an image is BGR, RGB, GRAY, NV12 or I420, not {colour}")
+    if rows.ndim < 2 or rows.shape[2:] not in ((), (1,)) or len(rows) % 3 or rows.dtype != np.uint8:
+        raise ValueError(f"an array {rows.shape} of {rows.dtype} is not an {colour} image")
+    height, width = len(rows) * 2 // 3, rows.shape[1]
+    return YuvImage.from_buffer(rows.ravel(), width, height, width, nv12=colour == "NV12")
+
+
+def _planes_of(pixels: NDArray[np.uint8] | YuvImage, colour: str) -> ImagePlanes:
+    return (
+        pixels.planes() if isinstance(pixels, YuvImage) else ImagePlanes.of_pixels(pixels, colour)
+    )
+
+
+def _resized_by_opencv(
+    pixels: NDArray[np.uint8] | YuvImage, colour: str, at: ResizedRegion, interpolation: str
+) -> ImagePlanes:
+    import cv2
+
+    x1, y1, x2, y2 = at.region
+    if isinstance(pixels, YuvImage):
+        part, colour = pixels.to_bgr(at.region), "BGR"
+    else:
+        part = pixels[y1:y2, x1:x2]
+    how = {"nearest": cv2.INTER_NEAREST, "area": cv2.INTER_AREA, "cubic": cv2.INTER_CUBIC}
+    resized = cv2.resize(part, (at.width, at.height), interpolation=how[interpolation])
+    return ImagePlanes.of_pixels(np.asarray(resized, np.uint8), colour)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgesdk.graph import FrameInfo
-from edgesdk.graph.operators.bytetrack import BoxFilter, ByteTrack
+from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.values import Detections
 
 FOLDER = Path(__file__).parent / "tracking"
@@ -107,7 +107,8 @@ def test_the_filter_is_the_full_kalman_filter() -> None:
     """Against x, P with 8 x 8 matrices, as written in the paper's code."""
     rng = np.random.default_rng(1)
     box = np.array([[100.0, 50.0, 160.0, 210.0]])
-    ours = BoxFilter.start(box)
+    ours = ByteTrack(**OPTIONS)
+    ours.step(detections(tuple(box[0])), frame(0))
     height = 160.0
     scale = np.array([1 / 20, 1 / 20, 0, 1 / 20, 1 / 160, 1 / 160, 0, 1 / 160]) * height
     deviation = np.array([2, 2, 0, 2, 10, 10, 0, 10]) * scale + [0, 0, 1e-2, 0, 0, 0, 1e-5, 0]
@@ -115,12 +116,11 @@ def test_the_filter_is_the_full_kalman_filter() -> None:
     covariance = np.diag(deviation**2)
     move = np.eye(8) + np.eye(8, k=4)
     see = np.eye(4, 8)
-    for _ in range(20):
+    for k in range(1, 21):
         h = mean[3]
         noise = np.array([h / 20, h / 20, 1e-2, h / 20, h / 160, h / 160, 1e-5, h / 160])
         mean, covariance = move @ mean, move @ covariance @ move.T + np.diag(noise**2)
-        ours.predict()
-        box = box + rng.normal(3, 2, 4)
+        box = (box + rng.normal(3, 2, 4)).astype(np.float32).astype(float)
         x1, y1, x2, y2 = box[0]
         measured = np.array([(x1 + x2) / 2, (y1 + y2) / 2, (x2 - x1) / (y2 - y1), y2 - y1])
         noise = np.array([mean[3] / 20, mean[3] / 20, 1e-1, mean[3] / 20])
@@ -128,8 +128,9 @@ def test_the_filter_is_the_full_kalman_filter() -> None:
         gain = covariance @ see.T @ np.linalg.inv(expected)
         mean = mean + gain @ (measured - see @ mean)
         covariance = covariance - gain @ expected @ gain.T
-        ours.update(np.array([0]), box)
-        np.testing.assert_allclose(np.r_[ours.place[0], ours.velocity[0]], mean, rtol=1e-9)
+        ours.step(detections(tuple(box[0])), frame(k / 30))
+        (track,) = ours.export_state()["tracks"]
+        np.testing.assert_allclose(track[5][:8], mean, rtol=1e-6)
 
 
 def walk(x: float) -> tuple[float, ...]:
@@ -202,8 +203,8 @@ def test_who_came_nearer_is_found_again_at_the_size_of_the_last_sight() -> None:
     for k in range(20, 35):
         tracker.step(detections(), frame(k / 30))
     height = 150 + 6 * 19
-    _, y1, _, y2 = tracker._filter.boxes()[0]
-    assert y2 - y1 == pytest.approx(height, rel=0.05)
+    (track,) = tracker.export_state()["tracks"]
+    assert track[5][3] == pytest.approx(height, rel=0.05)
 
 
 def test_a_box_that_is_no_number_is_left_out() -> None:
@@ -258,4 +259,4 @@ def test_a_day_of_frames_keeps_no_old_tracks() -> None:
     for t in range(3000):
         places = rng.uniform(0, 1200, 3)
         tracker.step(detections(*(walk(x) for x in places)), frame(t / 10))
-    assert len(tracker._ids) < 100
+    assert len(tracker.export_state()["tracks"]) < 100

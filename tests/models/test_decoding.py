@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from edgesdk.core.boxes import BoxSelector, ScoredBoxes
 from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.inference import IOSpec, TensorSpec
 from edgesdk.models import Codec, ModelCard
 from edgesdk.models.card_schema import Anchors
 from edgesdk.models.postprocess.anchors import make_anchors
-from edgesdk.models.postprocess.boxes import ScoredBoxes, suppress
 from edgesdk.values import Classification, Detections, Embedding, RawOutputs
 
 Make = Callable[..., ModelCard]
@@ -346,8 +346,9 @@ def test_suppression_agrees_with_a_plain_loop() -> None:
     found = ScoredBoxes(
         boxes, RNG.uniform(0, 1, n).astype(np.float32), RNG.integers(0, 3, n).astype(np.int32)
     )
+    unchanged = (1e6, 1e6), (0, 0), (1, 1)
     for agnostic in (False, True):
-        kept = suppress(found, iou=0.4, agnostic=agnostic, keep=1000)
+        kept = BoxSelector(1000, agnostic=agnostic).select(found, unchanged, 0.4)
         expected: list[int] = []
         for i in np.argsort(-found.scores):
             for k in expected:
@@ -361,7 +362,7 @@ def test_suppression_agrees_with_a_plain_loop() -> None:
             else:
                 expected.append(int(i))
         np.testing.assert_array_equal(kept.scores, found.scores[expected])
-    assert len(suppress(found, iou=0.4, agnostic=False, keep=7).scores) == 7
+    assert len(BoxSelector(7).select(found, unchanged, 0.4).scores) == 7
 
 
 @pytest.mark.parametrize(

@@ -7,15 +7,14 @@ consecutive frames. Being undetected for more than *confirm* frames resets that 
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+import math
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
-import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.frame_rate import FrameRateWatch
-from edgesdk.graph.operators.geometry import Points, anchors, anchors_in
+from edgesdk.graph.operators.geometry import Points, anchor_of, anchors_in
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -213,6 +212,30 @@ class _Walk(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     next_y: Number = 0.0
 
 
+class _Line(NamedTuple):
+    """Holds a line's start and the vector to its end, in units of the frame height."""
+
+    x: float
+    y: float
+    along_x: float
+    along_y: float
+
+    def cross(self, x: float, y: float) -> float:
+        """Returns the cross product with a point. Image y points down, so it is positive to the
+        right of the line's direction."""
+        return self.along_x * (y - self.y) - self.along_y * (x - self.x)
+
+    def is_crossed_by(self, walk: _Walk) -> bool:
+        """Returns whether the path between the two sides meets the line between its ends."""
+        before, after = self.cross(walk.x, walk.y), self.cross(walk.next_x, walk.next_y)
+        if before == after:  # only with imported positions, or after the frame's shape changed
+            return False
+        part = before / (before - after)
+        x, y = walk.x + (walk.next_x - walk.x) * part, walk.y + (walk.next_y - walk.y) * part
+        projected = (x - self.x) * self.along_x + (y - self.y) * self.along_y
+        return -_END <= projected / (self.along_x**2 + self.along_y**2) <= 1 + _END
+
+
 class _LineState(StateV2, frozen=True):
     came_in: NonNegative
     went_out: NonNegative
@@ -231,7 +254,7 @@ class LineCount:
     """
 
     def __init__(self, *, line: Points, margin: float, anchor: str, confirm: int) -> None:
-        self._line = np.asarray(line, np.float64)
+        self._line = [(float(x), float(y)) for x, y in line]
         self._margin = margin
         self._anchor = anchor
         self._confirm = confirm
@@ -254,18 +277,20 @@ class LineCount:
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
         self._rate.see(tracks, info)
         # Use the frame height as the unit on both axes, so that distances are isotropic.
-        shape = np.array([info.width / max(info.height, 1), 1.0])
-        start, end = self._line * shape
-        along = end - start
-        places = np.clip(anchors(tracks, self._anchor, info), 0.0, 1.0) * shape
-        # Image y points down: a positive cross product lies to the right of the line's direction.
-        beyond = _cross(along, places - start) / float(np.hypot(*along))
-        heights = (tracks.boxes[:, 3] - tracks.boxes[:, 1]) / max(info.height, 1)
-        certain = np.abs(beyond) > np.maximum(self._margin, _BOX_MARGIN * heights)
-        sides = np.where(certain, np.sign(beyond), 0).astype(int).tolist()
+        # Plain floats are several times faster than arrays for the few tracks of a frame.
+        height = max(info.height, 1)
+        aspect = info.width / height
+        (start_x, start_y), (end_x, end_y) = self._line
+        line = _Line(start_x * aspect, start_y, end_x * aspect - start_x * aspect, end_y - start_y)
+        length = math.hypot(line.along_x, line.along_y) or math.nan
         crossed = []
         seen = self._memory.see(_ids(tracks), info.capture_mono_ns)
-        for sighting, side, (x, y) in zip(seen, sides, places.tolist(), strict=True):
+        for sighting, box in zip(seen, tracks.boxes.tolist(), strict=True):
+            x, y = anchor_of(box, self._anchor, info)
+            x, y = min(max(x, 0.0), 1.0) * aspect, min(max(y, 0.0), 1.0)
+            beyond = line.cross(x, y) / length
+            certain = abs(beyond) > max(_BOX_MARGIN * (box[3] - box[1]) / height, self._margin)
+            side = 0 if not certain else 1 if beyond > 0 else -1
             walk = sighting.entry
             if side in (0, walk.side):
                 walk.next_side = walk.frames = 0
@@ -277,7 +302,7 @@ class LineCount:
             walk.frames += 1
             if walk.frames < self._confirm:
                 continue
-            if walk.side and _crosses(walk, start, along):
+            if walk.side and line.is_crossed_by(walk):
                 crossed.append(sighting.track)
                 if side > 0:
                     self._in += 1
@@ -287,16 +312,3 @@ class LineCount:
             walk.next_side = walk.frames = 0
         counts = {"in": self._in, "out": self._out, "crossed": crossed}
         return Measurement("line_count", counts)
-
-
-def _cross(a: NDArray[np.float64], b: NDArray[np.float64]) -> NDArray[np.float64]:
-    return np.asarray(a[..., 0] * b[..., 1] - a[..., 1] * b[..., 0])
-
-
-def _crosses(walk: _Walk, start: NDArray[np.float64], along: NDArray[np.float64]) -> bool:
-    """Returns whether the path between the two sides meets the line between its ends."""
-    old, new = np.array([walk.x, walk.y]), np.array([walk.next_x, walk.next_y])
-    before, after = float(_cross(along, old - start)), float(_cross(along, new - start))
-    meeting = old + (new - old) * (before / (before - after))
-    share = float(np.dot(meeting - start, along) / np.dot(along, along))
-    return -_END <= share <= 1 + _END

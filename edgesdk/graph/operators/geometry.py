@@ -15,16 +15,21 @@ Points = Sequence[Sequence[float]]
 _BORDER = 1.5  # pixels
 
 
-def anchors(detections: Detections, anchor: str, info: FrameInfo) -> NDArray[np.float64]:
-    """Returns each box's anchor point, float64 ``[n, 2]`` in [0, 1] of the frame.
+def anchor_of(box: Sequence[float], anchor: str, info: FrameInfo) -> tuple[float, float]:
+    """Returns the anchor point of *box* (x1, y1, x2, y2 in pixels), in [0, 1] of the frame.
 
     *anchor* is ``bottom`` (the middle of the lower edge) or ``centre``. If a box extends beyond the
     frame, so may its point.
     """
-    boxes = detections.boxes.astype(np.float64)
-    x = (boxes[:, 0] + boxes[:, 2]) / 2
-    y = boxes[:, 3] if anchor == "bottom" else (boxes[:, 1] + boxes[:, 3]) / 2
-    return np.stack([x / max(info.width, 1), y / max(info.height, 1)], axis=1)
+    x1, y1, x2, y2 = box
+    y = y2 if anchor == "bottom" else (y1 + y2) / 2
+    return (x1 + x2) / 2 / max(info.width, 1), y / max(info.height, 1)
+
+
+def anchors(detections: Detections, anchor: str, info: FrameInfo) -> NDArray[np.float64]:
+    """Returns :func:`anchor_of` each box: float64 ``[n, 2]``."""
+    points = [anchor_of(box, anchor, info) for box in detections.boxes.tolist()]
+    return np.array(points, np.float64).reshape(-1, 2)
 
 
 def anchors_in(

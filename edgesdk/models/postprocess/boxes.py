@@ -1,69 +1,13 @@
-"""Holds the boxes detected in one image, and implements non-maximum suppression (NMS)."""
+"""Provides the steps that the decoders of detectors share."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-# the limit on NMS candidates, since greedy NMS costs kept x candidates
-MAX_CANDIDATES = 3000
-_BLOCK = 64
-
-
-@dataclass(frozen=True, slots=True)
-class ScoredBoxes:
-    """Holds one image's boxes. boxes: float32 ``[n, 4]`` x1, y1, x2, y2 in input pixels; scores:
-    float32 ``[n]``; classes: int32 ``[n]``, the model's numbers before the card's offset."""
-
-    boxes: NDArray[np.float32]
-    scores: NDArray[np.float32]
-    classes: NDArray[np.int32]
-
-    def take(self, rows: NDArray[Any]) -> ScoredBoxes:
-        return ScoredBoxes(self.boxes[rows], self.scores[rows], self.classes[rows])
-
-
-def suppress(found: ScoredBoxes, *, iou: float, agnostic: bool, keep: int) -> ScoredBoxes:
-    """Applies greedy NMS, keeping at most *keep* boxes.
-
-    In score order, a box is removed if its IoU with a kept box exceeds *iou*. Only boxes of one
-    class are compared, unless *agnostic*.
-    """
-    if len(found.scores) < 2:
-        return found
-    order = np.argsort(-found.scores, kind="stable")[:MAX_CANDIDATES]
-    boxes, classes = found.boxes[order], found.classes[order]
-    alive = np.ones(len(order), np.bool_)
-    kept: list[int] = []
-    for start in range(0, len(order), _BLOCK):
-        # skip rows that earlier blocks suppressed; rows of this block may still be suppressed
-        rows = start + np.flatnonzero(alive[start : start + _BLOCK])
-        overlaps = _overlaps(boxes, rows, start, iou)
-        if not agnostic:
-            overlaps &= classes[rows, None] == classes[None, start:]
-        for row, overlap in zip(rows.tolist(), overlaps, strict=True):
-            if alive[row]:
-                kept.append(row)
-                if len(kept) == keep:
-                    return found.take(order[kept])
-                alive[start:] &= ~overlap
-    return found.take(order[kept])
-
-
-def _overlaps(
-    boxes: NDArray[np.float32], rows: NDArray[np.intp], start: int, iou: float
-) -> NDArray[np.bool_]:
-    """``[rows, n - start]``: whether the boxes of *rows* overlap those from *start* on."""
-    x1, y1, x2, y2 = boxes[start:].T
-    areas = np.maximum(x2 - x1, 0) * np.maximum(y2 - y1, 0)
-    at = rows - start
-    width = np.minimum(x2[at, None], x2) - np.maximum(x1[at, None], x1)
-    height = np.minimum(y2[at, None], y2) - np.maximum(y1[at, None], y1)
-    shared = np.maximum(width, 0) * np.maximum(height, 0)
-    return np.asarray(shared > iou * (areas[at, None] + areas - shared))
+from edgesdk.core.boxes import ScoredBoxes
 
 
 def sigmoid(x: NDArray[Any]) -> NDArray[np.float32]:

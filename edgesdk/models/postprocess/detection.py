@@ -1,4 +1,4 @@
-"""Decodes a detector's outputs to boxes, by the card's kind, for one image of a batch."""
+"""Decodes a detector's outputs to boxes, by the card's kind."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.errors import ModelInvalid
+from edgesdk.core.boxes import BoxSelector, FrameMapping, ScoredBoxes, YoloLayout
+from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.models.card import ModelCard, roles_of
 from edgesdk.models.card_schema import (
     AnchorFree,
@@ -29,7 +30,6 @@ from edgesdk.models.card_schema import (
 )
 from edgesdk.models.postprocess.anchors import decode_anchors, load_anchors
 from edgesdk.models.postprocess.boxes import (
-    ScoredBoxes,
     best_class,
     finite_boxes,
     sigmoid,
@@ -40,7 +40,6 @@ from edgesdk.models.postprocess.strides import (
     Found,
     decode_anchors_of_cells,
     decode_cells,
-    from_offsets,
     grid_of,
 )
 
@@ -49,7 +48,7 @@ _NOTHING = ScoredBoxes(np.empty((0, 4), np.float32), np.empty(0, np.float32), np
 
 
 class Detector:
-    """Finds boxes in the outputs of one image. Immutable after construction.
+    """Finds boxes in the outputs of a batch. Immutable after construction.
 
     classes: how many there are at least, by the highest id that has a label; the tensor decides.
     """
@@ -63,9 +62,17 @@ class Detector:
         self._size = size
         self._classes = classes
         self._anchors = load_anchors(card, kind, size) if isinstance(kind, SsdAnchors) else None
-        self._grid = None
-        if isinstance(kind, YoloX) and not kind.decoded:
-            self._grid = grid_of(kind.strides, size)
+        self._needed = roles_of(kind)[0]
+        self._iou: float | None = getattr(kind, "iou", None)
+        if abs(kind.class_offset) >= 2**31:
+            raise CardError(f"{card.path}: decode.class_offset: {kind.class_offset} is too large")
+        self._selector = BoxSelector(
+            kind.max_detections,
+            agnostic=getattr(kind, "agnostic", False),
+            class_offset=kind.class_offset,
+            ignore=kind.ignore,
+        )
+        self._yolo = _yolo_layout(kind, size)
 
     def check(self, shapes: Mapping[str, tuple[int | None, ...]]) -> None:
         """Tries to decode zeros of *shapes*, by role, where all of them are known.
@@ -74,16 +81,38 @@ class Detector:
         """
         if shapes and all(shape and all(shape) for shape in shapes.values()):
             zeros = {r: np.zeros([n or 0 for n in s], np.float32) for r, s in shapes.items()}
-            self.find(zeros, 0, 1.0)
+            self.detect(zeros, [(self._size, (0, 0), (1, 1))], 1.0, None)
 
-    def find(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> ScoredBoxes:
-        """Returns the boxes of image number *image*, in input pixels, at or above *score*.
+    def detect(
+        self,
+        roles: Mapping[str, NDArray[Any]],
+        mappings: Sequence[FrameMapping],
+        score: float,
+        iou: float | None,
+    ) -> list[ScoredBoxes]:
+        """Returns each image's boxes at or above *score*, after NMS, in frame pixels and with the
+        card's class offset. *iou* overrides the card's threshold, if the kind has one.
 
         :raises ModelInvalid: the outputs do not have the shape that the card's kind implies.
         """
+        if any(roles[role].size == 0 for role in self._needed if role in roles):
+            return [_NOTHING] * len(mappings)  # whatever shape a runtime gives to no boxes
+        if iou is None or self._iou is None:
+            iou = self._iou
+        if self._yolo is not None:
+            outputs = [self._predictions(roles, i, self._yolo) for i in range(len(mappings))]
+            return self._selector.decode_yolo(self._yolo, outputs, mappings, score, iou)
+        candidates = (self._candidates(roles, i, score) for i in range(len(mappings)))
+        return [
+            self._selector.select(found, mapping, iou) if len(found.scores) else found
+            for found, mapping in zip(candidates, mappings, strict=True)
+        ]
+
+    def _candidates(
+        self, roles: Mapping[str, NDArray[Any]], image: int, score: float
+    ) -> ScoredBoxes:
+        """Returns the boxes of image number *image*, in input pixels, at or above *score*."""
         kind = self._kind
-        if any(roles[role].size == 0 for role in roles_of(kind)[0] if role in roles):
-            return _NOTHING  # whatever shape a runtime gives to no boxes
         order, normalised = "xyxy", getattr(kind, "normalised", True)
         match kind:
             case SsdNms() | TflitePostprocess():
@@ -96,21 +125,11 @@ class Detector:
                 boxes, scores, classes = self._by_class(kind, roles, image, score)
             case DetectionOutput() | YoloNmsFree():
                 order, boxes, scores, classes = self._rows(kind, roles, image, score)
-            case YoloV8():
-                order = "turned" if kind.extra == 1 else "centre"
-                rows = self._predictions(roles, image, 4, kind.extra)
-                end = rows.shape[1] - kind.extra
-                found, classes, scores = best_class(rows[:, 4:end], score)
-                boxes = rows[found][:, [0, 1, 2, 3, end] if kind.extra == 1 else slice(4)]
             case AnchorFree() | YoloAnchors():
                 distances = isinstance(kind, AnchorFree) and kind.box_coding == "distances"
                 order = "xyxy" if distances else "centre"
                 normalised = False
                 boxes, scores, classes = self._by_stride(kind, roles, image, score)
-            case YoloV5() | YoloX():
-                order = "centre"
-                normalised = kind.normalised if isinstance(kind, YoloV5) else False
-                boxes, scores, classes = self._by_objectness(roles, image, score)
         if not len(boxes):
             return _NOTHING
         if normalised is None:  # in pixels they span the input, in [0, 1] they never reach 2
@@ -178,23 +197,6 @@ class Detector:
             parts.append(part.reshape(count, -1))
         return decode_anchors(parts[0], parts[1], self._anchors, kind, score)
 
-    def _by_objectness(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> Found:
-        """YOLOv5 and YOLOX: a score is objectness times class score."""
-        extra = getattr(self._kind, "extra", 0)
-        rows = self._predictions(roles, image, 5, extra)
-        if self._grid is not None and len(rows) != len(self._grid):
-            wanted = f"{len(self._grid)} boxes for its strides"
-            raise self._misfit("predictions", rows.shape, wanted)
-        likely = np.flatnonzero(rows[:, 4] >= score)
-        chosen = rows[likely]
-        classes = chosen[:, 5 : chosen.shape[1] - extra]
-        scores = classes * chosen[:, 4:5] if classes.shape[1] else chosen[:, 4:5]
-        found, classes, best = best_class(scores, score)
-        boxes = chosen[found, :4].astype(np.float32)
-        if self._grid is not None:
-            boxes = from_offsets(boxes, self._grid[likely[found]])
-        return boxes, best, classes
-
     def _by_stride(
         self,
         kind: AnchorFree | YoloAnchors,
@@ -244,15 +246,16 @@ class Detector:
         return order, boxes, rows[:, names.index("score")], rows[:, names.index("class")]
 
     def _predictions(
-        self, roles: Mapping[str, NDArray[Any]], image: int, fixed: int, extra: int
+        self, roles: Mapping[str, NDArray[Any]], image: int, layout: YoloLayout
     ) -> NDArray[Any]:
-        """Returns ``[boxes, fixed + classes]`` for one image, in either layout of the model.
+        """Returns ``[boxes, columns]`` for one image, in either layout of the model.
 
         The layout is inferred from the number of labels, then from the usual number of boxes, and
         otherwise the shorter axis is the columns. If both are equal, the family's default applies.
         """
         rows = self._image_of(roles["predictions"], image, 3)
         tall, wide = rows.shape
+        fixed, extra = 4 + layout.objectness, layout.extra
         columns = None if self._classes is None else fixed + self._classes + extra
         boxes = boxes_of_strides(self._size) * (3 if isinstance(self._kind, YoloV5) else 1)
         if columns is not None and (tall == columns) != (wide == columns):
@@ -265,6 +268,9 @@ class Detector:
         if rows.shape[1] - extra <= 4:
             wanted = f"at least {fixed + 1} numbers per box"
             raise self._misfit("predictions", roles["predictions"].shape, wanted)
+        if layout.cells is not None and len(rows) != len(layout.cells):
+            wanted = f"{len(layout.cells)} boxes for its strides"
+            raise self._misfit("predictions", rows.shape, wanted)
         return rows
 
     def _image_of(self, array: NDArray[Any], image: int, dimensions: int) -> NDArray[Any]:
@@ -282,6 +288,20 @@ class Detector:
             f"{self._name}: {role} has shape {list(shape)}; "
             f"decoding {type(self._kind).__struct_config__.tag!r} expects {wanted}"
         )
+
+
+def _yolo_layout(kind: Decode, size: tuple[int, int]) -> YoloLayout | None:
+    """Returns the layout of a kind with one row of predictions per box; None for other kinds."""
+    match kind:
+        case YoloV8():
+            return YoloLayout(size, False, kind.extra, kind.extra == 1, kind.normalised)
+        case YoloV5():
+            return YoloLayout(size, True, kind.extra, normalised=kind.normalised)
+        case YoloX():
+            return YoloLayout(
+                size, True, cells=None if kind.decoded else grid_of(kind.strides, size)
+            )
+    return None
 
 
 def boxes_of_strides(size: tuple[int, int]) -> int:

@@ -1,4 +1,4 @@
-"""Records where tracked objects were stationary, so that their tracks survive an occlusion."""
+"""The places of stationary tracks in NumPy, for the reference tracker."""
 
 from __future__ import annotations
 

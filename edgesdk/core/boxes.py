@@ -1,0 +1,167 @@
+"""Binds the box kernels: YOLO decoding, non-maximum suppression (NMS) and the mapping to the frame.
+
+native/kernels/include/edgesdk/boxes.h defines the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core._native import ffi, lib
+from edgesdk.core.memory import check_sizes, dense, scratch
+
+FrameMapping = tuple[tuple[float, float], tuple[float, float], tuple[float, float]]
+"""The frame's size, and the origin and step that map input pixels to it; each is x, y."""
+
+_UNITS = {
+    False: lib.EDGE_UNITS_PIXELS,
+    True: lib.EDGE_UNITS_NORMALISED,
+    None: lib.EDGE_UNITS_DETECT,
+}
+
+
+class ScoredBoxes(NamedTuple):
+    """Holds one image's boxes: float32 ``[n, 4]`` x1, y1, x2, y2, float32 ``[n]`` scores and int32
+    ``[n]`` classes."""
+
+    boxes: NDArray[np.float32]
+    scores: NDArray[np.float32]
+    classes: NDArray[np.int32]
+
+
+class YoloLayout(NamedTuple):
+    """Describes the rows of a YOLO's output: centre, size, an optional objectness, class scores.
+
+    Attributes:
+        size: The width and height of the input.
+        objectness: Whether a row has one.
+        extra: The number of columns after the class scores.
+        oriented: Whether the first of those is the box's angle.
+        normalised: Whether boxes are in [0, 1] rather than pixels; None decides for each image.
+        cells: For YOLOX's encoding, float32 ``[rows, 3]``: each row's column, row and stride.
+    """
+
+    size: tuple[int, int]
+    objectness: bool
+    extra: int = 0
+    oriented: bool = False
+    normalised: bool | None = False
+    cells: NDArray[np.float32] | None = None
+
+
+class BoxSelector:
+    """Turns candidates in input pixels into detections in frame pixels, by descending score.
+    Immutable and thread-safe; its methods release the GIL once.
+
+    Args:
+        keep: The most detections per image.
+        agnostic: Whether NMS compares boxes of different classes.
+        class_offset: Is added to each class; it must fit int32.
+        ignore: The classes to drop, after the offset.
+    """
+
+    def __init__(
+        self,
+        keep: int,
+        *,
+        agnostic: bool = False,
+        class_offset: int = 0,
+        ignore: Iterable[int] = (),
+    ) -> None:
+        self._keep, self._agnostic, self._class_offset = keep, agnostic, class_offset
+        self._ignored = ffi.new("int32_t[]", sorted(c for c in ignore if -(2**31) <= c < 2**31))
+
+    def select(
+        self, candidates: ScoredBoxes, mapping: FrameMapping, iou: float | None
+    ) -> ScoredBoxes:
+        """Selects from *candidates*, whose scores are not NaN; without NMS if *iou* is None."""
+        count = len(candidates.scores)
+        if [array.shape for array in candidates] != [(count, 4), (count,), (count,)]:
+            raise ValueError(f"boxes, scores and classes differ: {[a.shape for a in candidates]}")
+        given = _pointers(ScoredBoxes(*map(dense, candidates, (np.float32, np.float32, np.int32))))
+        room = self._room(count)
+        out = ffi.new("edge_boxes *", _pointers(room))
+        code = lib.edge_boxes_select(
+            ffi.new("edge_boxes *", (*given, count)),
+            self._selection(iou),
+            ffi.new("edge_mapping *", mapping),
+            out,
+            *_scratch_for(count),
+        )
+        check_sizes(code, f"{count} boxes")
+        return _first(room, out.count)
+
+    def decode_yolo(
+        self,
+        layout: YoloLayout,
+        outputs: Sequence[NDArray[Any]],
+        mappings: Sequence[FrameMapping],
+        score: float,
+        iou: float | None,
+    ) -> list[ScoredBoxes]:
+        """Decodes and selects the boxes of a batch that reach *score*.
+
+        *outputs* has ``[rows, columns]`` for each image. C-contiguous float32 arrays and their
+        transposes are not copied. Raises ValueError if their shapes do not fit *layout*.
+        """
+        if not outputs:
+            return []
+        rows, columns = shape = outputs[0].shape
+        classes = columns - 4 - layout.objectness - layout.extra
+        fits = layout.cells is None or layout.cells.shape == (rows, 3)
+        if not fits or classes < 0 or any(output.shape != shape for output in outputs):
+            raise ValueError(f"outputs of shape {shape} do not fit the YOLO's layout")
+        transposed = outputs[0].strides[0] < outputs[0].strides[1]
+        numbers = [_floats(output.T if transposed else output) for output in outputs]
+        cells = ffi.NULL if layout.cells is None else _floats(layout.cells)
+        yolo = (
+            *(rows, classes, transposed, columns, layout.objectness, layout.oriented),
+            *(_UNITS[layout.normalised], *layout.size, cells, score),
+        )
+        rooms = [self._room(rows) for _ in outputs]
+        jobs = ffi.new(
+            "edge_yolo_job[]", list(zip(numbers, mappings, map(_pointers, rooms), strict=True))
+        )
+        code = lib.edge_yolo_detect(
+            ffi.new("edge_yolo *", yolo), self._selection(iou), jobs, len(jobs), *_scratch_for(rows)
+        )
+        check_sizes(code, f"a YOLO's output of shape {shape}")
+        return [_first(room, job.found.count) for room, job in zip(rooms, jobs, strict=True)]
+
+    def _selection(self, iou: float | None) -> Any:
+        rule = (self._keep, iou is not None, self._agnostic, iou or 0.0, self._class_offset)
+        return ffi.new("edge_selection *", (*rule, self._ignored, len(self._ignored)))
+
+    def _room(self, candidates: int) -> ScoredBoxes:
+        n = min(self._keep, candidates)
+        return ScoredBoxes(
+            np.empty((n, 4), np.float32), np.empty(n, np.float32), np.empty(n, np.int32)
+        )
+
+
+def _floats(array: NDArray[Any]) -> Any:
+    return ffi.from_buffer("float[]", dense(array, np.float32))
+
+
+def _pointers(found: ScoredBoxes) -> tuple[Any, Any, Any]:
+    return (
+        ffi.from_buffer("float[]", found.boxes),
+        ffi.from_buffer("float[]", found.scores),
+        ffi.from_buffer("int32_t[]", found.classes),
+    )
+
+
+def _first(room: ScoredBoxes, count: int) -> ScoredBoxes:
+    """Copies the rows, because views would keep all of *room* alive."""
+    return ScoredBoxes(
+        room.boxes[:count].copy(), room.scores[:count].copy(), room.classes[:count].copy()
+    )
+
+
+def _scratch_for(boxes: int) -> tuple[Any, int]:
+    # The kernel refuses more than the maximum, so no memory is needed for them.
+    return scratch((min(boxes, lib.EDGE_BOXES_MAX) + lib.EDGE_BOXES_SPARE) * lib.EDGE_BOXES_SCRATCH)

@@ -1,0 +1,194 @@
+"""Binds the image kernels: resizing, colour conversion and normalisation in one pass.
+
+Every array is checked here, because the kernels trust the shapes and strides that they are given.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
+
+from edgesdk.core._native import ffi, lib
+from edgesdk.core.memory import check_sizes, dense, scratch
+
+Rectangle = tuple[int, int, int, int]
+"""x, y, width and height in pixels."""
+
+_KINDS = {"GRAY": lib.EDGE_PLANES_GRAY, "RGB": lib.EDGE_PLANES_RGB, "BGR": lib.EDGE_PLANES_BGR}
+_BYTE_POINTER = ffi.typeof("uint8_t *")
+_LARGEST_STEP = 4
+
+
+class ImagePlanes(NamedTuple):
+    """Describes an image to the kernels. *fields* are an ``edge_image``; they point into *arrays*."""
+
+    width: int
+    height: int
+    fields: tuple[Any, ...]
+    arrays: tuple[NDArray[np.uint8], ...]
+
+    @classmethod
+    def of_pixels(cls, pixels: NDArray[np.uint8], colour: str) -> ImagePlanes:
+        """Describes uint8 ``[height, width, 3]`` pixels that are ``BGR`` or ``RGB``, or ``GRAY``
+        ones ``[height, width]``, with any strides. Raises ValueError for anything else.
+        """
+        channels = pixels.shape[2] if pixels.ndim == 3 else 1 if pixels.ndim == 2 else 0
+        fits = channels == 1 if colour == "GRAY" else channels in (3, 4)
+        if not fits or pixels.dtype != np.uint8 or not pixels.size:
+            raise ValueError(f"an array {pixels.shape} of {pixels.dtype} is not a {colour} image")
+        pixels = _readable(pixels)
+        planes = [_pointer(pixels)]
+        if channels > 1:
+            planes += [planes[0] + c * pixels.strides[2] for c in (1, 2)]
+        height, width = pixels.shape[:2]
+        fields = (planes, _KINDS[colour], width, height, *pixels.strides[:2])
+        return cls(width, height, fields, (pixels,))
+
+    @classmethod
+    def of_yuv(
+        cls, planes: Sequence[NDArray[np.uint8]], colour_space: int, colour_range: int
+    ) -> ImagePlanes:
+        """Describes the Y, U and V *planes* of a 4:2:0 image; see :func:`check_yuv`."""
+        check_yuv(*planes)
+        y, u, v = map(_readable, planes)
+        if u.strides != v.strides:
+            u, v = u.copy(), v.copy()
+        height, width = y.shape
+        fields = (
+            *([_pointer(y), _pointer(u), _pointer(v)], lib.EDGE_PLANES_YUV, width, height),
+            *(*y.strides[:2], *u.strides[:2], colour_space, colour_range),
+        )
+        return cls(width, height, fields, (y, u, v))
+
+
+def check_yuv(y: NDArray[Any], u: NDArray[Any], v: NDArray[Any]) -> None:
+    """Raises ValueError unless the planes are uint8, and U and V have half the size, rounded up."""
+    if (
+        y.ndim != 2
+        or not y.size
+        or not u.shape == v.shape == ((y.shape[0] + 1) // 2, (y.shape[1] + 1) // 2)
+        or not y.dtype == u.dtype == v.dtype == np.uint8
+    ):
+        planes = ", ".join(f"{plane.dtype} {plane.shape}" for plane in (y, u, v))
+        raise ValueError(f"the planes {planes} are not those of an 8-bit YUV 4:2:0 image")
+
+
+def _readable(array: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    return array if 0 < array.strides[1] <= _LARGEST_STEP else array.copy()
+
+
+def _pointer(array: NDArray[np.uint8]) -> Any:
+    return ffi.cast(_BYTE_POINTER, array.ctypes.data)
+
+
+class TensorFormat:
+    """Converts images to one format of tensor. Immutable and thread-safe.
+
+    Args:
+        colour: ``GRAY``, ``RGB`` or ``BGR``; ``RGBA`` and ``BGRA`` add an opaque channel.
+        planar: Whether an image is ``[channels, height, width]`` rather than channels last.
+        pad: The pixel value around an image that does not fill the tensor.
+        table: ``[channels, 256]``, the value of each pixel value, in the tensor's dtype. Without
+            it, the tensor has the uint8 pixels.
+        affine: Instead of *table*, a factor and a shift per channel for a tensor of floats. They
+            are applied in float32.
+        dtype: The type of a tensor with *affine*.
+
+    Attributes:
+        shape: Of one image in the tensor.
+        dtype: Of the tensor.
+    """
+
+    def __init__(
+        self,
+        width: int,
+        height: int,
+        colour: str,
+        *,
+        planar: bool = False,
+        pad: int = 0,
+        table: NDArray[Any] | None = None,
+        affine: tuple[NDArray[np.float32], NDArray[np.float32]] | None = None,
+        dtype: DTypeLike = np.float32,
+    ) -> None:
+        alpha = colour in ("RGBA", "BGRA")
+        channels = 1 if colour == "GRAY" else 3 + alpha
+        kind = _KINDS[colour.removesuffix("A")]
+        self.shape = (channels, height, width) if planar else (height, width, channels)
+        self._format = ffi.new("edge_tensor_format *", (width, height, kind, alpha, planar, pad))
+        if affine is not None:
+            factor, shift = affine
+            table = (np.arange(256, dtype=np.float32) * factor[:, None] + shift[:, None]).astype(
+                dtype
+            )
+            self._format.affine = table.dtype == np.float32
+            self._format.factor, self._format.shift = factor.tolist(), shift.tolist()
+        self.dtype = np.dtype(np.uint8) if table is None else table.dtype
+        self._format.item_bytes = self.dtype.itemsize
+        if table is not None:
+            if table.shape != (channels, 256):
+                raise ValueError(f"a table {table.shape} does not fit {channels} channels")
+            self._table = self._format.table = ffi.from_buffer(table.copy())
+        self._scratch_bytes = (width + lib.EDGE_IMAGE_SPARE_COLUMNS) * lib.EDGE_IMAGE_SCRATCH
+
+    def fill(
+        self, out: NDArray[Any], jobs: Sequence[tuple[ImagePlanes, Rectangle, Rectangle]]
+    ) -> None:
+        """Writes the first images of *out*, C-contiguous ``[batch, *shape]``, without the GIL.
+
+        Each job is an image, the part of it to take, and where in the tensor's image that goes.
+        Raises ValueError if *out* or a rectangle does not fit.
+        """
+        fits = out.shape[1:] == self.shape and out.dtype == self.dtype and len(out) >= len(jobs)
+        if not fits or not out.flags.carray:
+            raise ValueError(
+                f"{len(jobs)} images {self.shape} of {self.dtype} need a writable, contiguous "
+                f"array of that form, not {out.shape} of {out.dtype}"
+            )
+        listed = ffi.new("edge_image_job[]", [(image.fields, part, to) for image, part, to in jobs])
+        code = lib.edge_image_convert(
+            listed, len(jobs), self._format, ffi.from_buffer(out), *scratch(self._scratch_bytes)
+        )
+        check_sizes(code, "an image")
+
+    def convert(self, image: ImagePlanes, part: Rectangle, to: Rectangle) -> NDArray[Any]:
+        """Returns a new array of :attr:`shape` with the result of one job of :meth:`fill`."""
+        out = np.empty(self.shape, self.dtype)
+        self.fill(out[None], [(image, part, to)])
+        return out
+
+
+def tensor_to_pixels(tensor: NDArray[Any], *, planar: bool, scale: float = 1) -> NDArray[np.uint8]:
+    """Returns the uint8 ``[height, width, 3]`` pixels of one image of a tensor.
+
+    *tensor* is ``[3, height, width]`` if *planar*, and ``[height, width, 3]`` otherwise. Floats are
+    multiplied by *scale*, rounded and saturated; NaN becomes 0. A uint8 tensor that is not planar
+    is returned itself. Raises ValueError for another shape or dtype.
+    """
+    floats = tensor.dtype.kind == "f"
+    if (
+        tensor.ndim != 3
+        or tensor.shape[0 if planar else 2] != 3
+        or not (floats or tensor.dtype == np.uint8)
+    ):
+        raise ValueError(f"a tensor {tensor.shape} of {tensor.dtype} is not an image of 3 channels")
+    height, width = tensor.shape[1:] if planar else tensor.shape[:2]
+    if floats:
+        out = np.empty((height, width, 3), np.uint8)
+        values = ffi.from_buffer("float[]", dense(tensor, np.float32))
+        pixels = ffi.from_buffer("uint8_t[]", out)
+        lib.edge_image_from_floats(values, height * width, planar, scale, pixels)
+        return out
+    if not planar:
+        return tensor
+    image, whole = ImagePlanes.of_pixels(tensor.transpose(1, 2, 0), "RGB"), (0, 0, width, height)
+    return TensorFormat(width, height, "RGB").convert(image, whole, whole)
+
+
+def use_vectors(allowed: bool) -> str:
+    """Allows or forbids the hand-written vector code in this process, for tests. Returns the
+    instruction set now in use: ``avx2``, ``neon`` or ``portable``."""
+    return str(ffi.string(lib.edge_image_use_vectors(allowed)).decode())

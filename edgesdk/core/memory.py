@@ -1,0 +1,28 @@
+"""Passes NumPy's memory to the kernels, which allocate none of their own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core._native import ffi
+
+
+def scratch(size: int) -> tuple[Any, int]:
+    """Returns the two arguments for *size* bytes of uninitialised scratch memory."""
+    return ffi.from_buffer(np.empty(size, np.uint8)), size
+
+
+def dense(values: Any, dtype: type[np.generic]) -> NDArray[Any]:
+    """Returns *values* as a C-contiguous, aligned array of *dtype*; a copy only if necessary."""
+    array = np.ascontiguousarray(values, dtype)
+    return array if array.flags.aligned else array.copy()
+
+
+def check_sizes(code: int, what: str) -> int:
+    """Returns a kernel's result, or raises ValueError if it refused the sizes of *what*."""
+    if code < 0:
+        raise ValueError(f"cannot process {what}: a size is zero, too large or out of bounds")
+    return code

@@ -1,0 +1,27 @@
+/* filter.h - the Kalman filter of a track. Boxes are x1, y1, x2, y2. */
+#ifndef EDGE_FILTER_H
+#define EDGE_FILTER_H
+
+#include <edgesdk/tracker.h>
+
+enum { CENTRE_X, CENTRE_Y, ASPECT, HEIGHT };
+
+/* Returns the length of a box's side along `axis` (0 or 1), which is never zero. */
+static inline double box_side(const double box[4], int axis)
+{
+    double side = box[axis + 2] - box[axis];
+    return side < 1e-3 ? 1e-3 : side;
+}
+
+/* Returns a filter at rest at `box`. */
+edge_filter edge_filter_start(const double box[4]);
+
+/* Predicts `frames` frames of EDGE_FILTER_FPS ahead. Noise grows as that of a random walk does. */
+void edge_filter_predict(edge_filter *filter, double frames);
+
+void edge_filter_update(edge_filter *filter, const double box[4]);
+
+/* Stores the box that the filter expects. */
+void edge_filter_box(const edge_filter *filter, double box[4]);
+
+#endif

@@ -1,0 +1,103 @@
+#include "place.h"
+
+#include "filter.h"
+
+#include <math.h>
+
+#define SECOND INT64_C(1000000000)
+#define SETTLE (2 * SECOND)   /* an object is stationary after this long in one place */
+#define DRIFT 0.15            /* how far an edge may jitter, as a share of the box's side */
+#define PATIENCE 3.0          /* an object may be hidden this many times as long as it has stood */
+#define TIMES_LOST 15.0       /* and at most this many times the tracker's `lost` */
+#define LONGEST (30 * SECOND) /* below the minute for which counting operators remember an id */
+/* An imported track is stationary if it is slower than this, in box heights per second, after this
+ * many matches. */
+#define STILL 0.15
+#define STILL_HITS 10
+
+/* Returns how far edge `k` of `box` lies outside the place, as a share of the place's side. */
+static double outwards(const edge_place *place, const double box[4], int k)
+{
+    double share = (box[k] - place->box[k]) / box_side(place->box, k % 2);
+    return k < 2 ? -share : share;
+}
+
+edge_place edge_place_start(const double box[4], int64_t now)
+{
+    return (edge_place){{box[0], box[1], box[2], box[3]}, now, now};
+}
+
+bool edge_place_is_stationary(const edge_place *place)
+{
+    return time_minus(place->until, place->since) >= SETTLE;
+}
+
+bool edge_place_contains(const edge_place *place, const double box[4])
+{
+    bool inside = true;
+    for (int k = 0; k < 4 && inside; k++) {
+        inside = outwards(place, box, k) <= DRIFT;
+    }
+    return inside;
+}
+
+void edge_place_see(edge_place *place, const double box[4], int64_t now)
+{
+    bool there = true;
+    for (int k = 0; k < 4 && there; k++) {
+        there = fabs(outwards(place, box, k)) <= DRIFT;
+    }
+    if (there) {
+        place->until = now;
+        return;
+    }
+    /* A box shrinks within its place while something passes in front: that is not motion. */
+    bool covered = edge_place_is_stationary(place) && edge_place_contains(place, box) &&
+                   time_minus(now, place->until) <= LONGEST;
+    if (!covered) {
+        *place = edge_place_start(box, now);
+    }
+}
+
+double edge_place_patience(const edge_place *place, double lost)
+{
+    if (!edge_place_is_stationary(place)) {
+        return 0;
+    }
+    double earned = PATIENCE * (double)time_minus(place->until, place->since);
+    return fmin(earned, fmin(TIMES_LOST * lost, (double)LONGEST));
+}
+
+void edge_tracker_export(const edge_tracker *tracker, edge_filter *filters)
+{
+    for (uint32_t i = 0; i < tracker->count; i++) {
+        const edge_track *track = &tracker->tracks[i];
+        bool hidden = track->lost && edge_place_is_stationary(&track->place);
+        filters[i] = hidden ? edge_filter_start(track->place.box) : track->filter;
+    }
+}
+
+static bool was_stationary(const edge_track *track)
+{
+    const edge_filter *f = &track->filter;
+    bool predicted = false;
+    for (int k = 0; k < 4; k++) {
+        predicted |= f->covariance[k] != 0;
+    }
+    double speed = hypot(f->velocity[CENTRE_X], f->velocity[CENTRE_Y]) * EDGE_FILTER_FPS;
+    bool still = speed < STILL * f->position[HEIGHT] && track->hits >= STILL_HITS;
+    return still || (track->lost && !predicted);
+}
+
+void edge_tracker_import(edge_tracker *tracker)
+{
+    for (uint32_t i = 0; i < tracker->count; i++) {
+        edge_track *track = &tracker->tracks[i];
+        double box[4];
+        edge_filter_box(&track->filter, box);
+        track->place = edge_place_start(box, track->matched);
+        if (was_stationary(track)) {
+            track->place.since = time_minus(track->matched, LONGEST);
+        }
+    }
+}

@@ -1,0 +1,28 @@
+/* place.h - where a tracked object was stationary, so that its track survives an occlusion. */
+#ifndef EDGE_PLACE_H
+#define EDGE_PLACE_H
+
+#include <edgesdk/tracker.h>
+
+#include <stdbool.h>
+
+/* Returns a - b. It wraps instead of overflowing, because times may come from another node. */
+static inline int64_t time_minus(int64_t a, int64_t b)
+{
+    return (int64_t)((uint64_t)a - (uint64_t)b);
+}
+
+/* Returns the place of a track that has just arrived at `box`. */
+edge_place edge_place_start(const double box[4], int64_t now);
+
+/* Records that the track was detected at `box`. */
+void edge_place_see(edge_place *place, const double box[4], int64_t now);
+
+bool edge_place_is_stationary(const edge_place *place);
+
+bool edge_place_contains(const edge_place *place, const double box[4]);
+
+/* Returns how long the track may stay unseen, given the tracker's `lost`; 0 if it moves. */
+double edge_place_patience(const edge_place *place, double lost);
+
+#endif

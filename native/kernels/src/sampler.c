@@ -1,0 +1,142 @@
+#include "sampler.h"
+
+#include <math.h>
+#include <string.h>
+
+static struct axis axis_of(int32_t start, int32_t length, int32_t resized_length, bool halved)
+{
+    struct axis axis = {start, length, 0.0, 1.0 / ((double)resized_length / length),
+                        length != resized_length};
+    if (halved) {
+        axis.first = start / 2;
+        axis.count = (start + length + 1) / 2 - axis.first;
+        axis.origin = 0.5 * (start % 2);
+        axis.scale /= 2;
+    }
+    return axis;
+}
+
+static int32_t clamp(int32_t value, int32_t low, int32_t high)
+{
+    return value < low ? low : value > high ? high : value;
+}
+
+static struct mix mix_at(const struct axis *axis, int32_t i)
+{
+    double centre = axis->origin + (i + 0.5) * axis->scale;
+    if (!axis->resized) {
+        return (struct mix){{(int32_t)centre, (int32_t)centre}, {WEIGHT_ONE, 0}};
+    }
+    float position = (float)(centre - 0.5);
+    int32_t before = position < 0 ? -1 : (int32_t)position;
+    float share = position - (float)before;
+    return (struct mix){
+        {clamp(before, 0, axis->count - 1), clamp(before + 1, 0, axis->count - 1)},
+        {(int16_t)lrintf((1 - share) * WEIGHT_ONE), (int16_t)lrintf(share * WEIGHT_ONE)},
+    };
+}
+
+static void plan_taps(struct taps *taps, const struct axis *axis, int32_t step)
+{
+    taps->next = axis->count > 1 ? step : 0;
+    for (int32_t i = 0; i < taps->count; i++) {
+        struct mix mix = mix_at(axis, i);
+        if (mix.at[0] == mix.at[1]) {
+            /* The second sample is always read, so the last sample has to be the second. */
+            bool last = mix.at[0] > 0 && mix.at[0] == axis->count - 1;
+            mix.at[0] -= last;
+            mix.weights[last] = WEIGHT_ONE;
+            mix.weights[!last] = 0;
+        }
+        taps->offsets[i] = mix.at[0] * step;
+        memcpy(taps->weights + 2 * i, mix.weights, sizeof mix.weights);
+    }
+}
+
+/* Finds the columns that vector code can load without leaving the `row_bytes` of a row. */
+static void plan_loads(struct taps *taps, int32_t row_bytes)
+{
+    taps->worded = taps->next < 4 ? taps->count : 0;
+    while (taps->worded > 0 && taps->offsets[taps->worded - 1] + 4 > row_bytes) {
+        taps->worded--;
+    }
+    int32_t i = 0;
+    for (; row_bytes >= WINDOW_BYTES && i + WINDOW_COLUMNS <= taps->count; i += WINDOW_COLUMNS) {
+        int32_t window = clamp(taps->offsets[i], 0, row_bytes - WINDOW_BYTES);
+        if (taps->offsets[i + WINDOW_COLUMNS - 1] + taps->next >= window + WINDOW_BYTES) {
+            break;
+        }
+        taps->windows[i / WINDOW_COLUMNS] = window;
+        for (int32_t k = i; k < i + WINDOW_COLUMNS; k++) {
+            uint8_t first = (uint8_t)(taps->offsets[k] - window);
+            uint8_t shuffle[4] = {first, SHUFFLE_ZERO, (uint8_t)(first + taps->next), SHUFFLE_ZERO};
+            memcpy(taps->shuffles + 4 * k, shuffle, sizeof shuffle);
+        }
+    }
+    taps->windowed = i;
+}
+
+void edge_sampler_start(struct sampler *sampler, const edge_rectangle *from,
+                        const edge_rectangle *to, struct arena *arena)
+{
+    struct axis horizontal = axis_of(from->x, from->width, to->width, sampler->halved);
+    sampler->vertical = axis_of(from->y, from->height, to->height, sampler->halved);
+    sampler->copies =
+        !horizontal.resized && !sampler->vertical.resized && !sampler->halved && sampler->step == 1;
+    sampler->held[0] = sampler->held[1] = -1;
+    sampler->last = (struct mix){{-1, -1}, {0, 0}};
+
+    size_t width = (size_t)to->width;
+    for (int p = 0; p < sampler->plane_count; p++) {
+        sampler->planes[p] +=
+            sampler->vertical.first * sampler->stride + horizontal.first * sampler->step;
+        sampler->resampled[0][p] = arena_take(arena, width, sizeof(int16_t));
+        sampler->resampled[1][p] = arena_take(arena, width, sizeof(int16_t));
+    }
+    struct taps *taps = &sampler->taps;
+    taps->count = to->width;
+    if (!sampler->copies) {
+        taps->offsets = arena_take(arena, width, sizeof(int32_t));
+        taps->weights = arena_take(arena, width, 2 * sizeof(int16_t));
+        taps->windows = arena_take(arena, width / WINDOW_COLUMNS, sizeof(int32_t));
+        taps->shuffles = arena_take(arena, width, 4);
+        plan_taps(taps, &horizontal, sampler->step);
+        plan_loads(taps, (horizontal.count - 1) * sampler->step + 1);
+    }
+}
+
+/* Returns source row `y` of each plane, resized horizontally. */
+static int16_t *const *resampled_row(struct sampler *sampler, int32_t y)
+{
+    int16_t *const *out = sampler->resampled[y % 2];
+    if (sampler->held[y % 2] != y) {
+        sampler->held[y % 2] = y;
+        for (int p = 0; p < sampler->plane_count; p++) {
+            sampler->rows->resample(&sampler->taps, sampler->planes[p] + y * sampler->stride,
+                                    out[p]);
+        }
+    }
+    return out;
+}
+
+void edge_sampler_row(struct sampler *sampler, int32_t y)
+{
+    size_t width = (size_t)sampler->taps.count;
+    if (sampler->copies) {
+        for (int p = 0; p < sampler->plane_count; p++) {
+            memcpy(sampler->out[p], sampler->planes[p] + y * sampler->stride, width);
+        }
+        return;
+    }
+    struct mix mix = mix_at(&sampler->vertical, y);
+    if (memcmp(&mix, &sampler->last, sizeof mix) == 0) {
+        return;
+    }
+    sampler->last = mix;
+    int16_t *const *upper = resampled_row(sampler, mix.at[0]);
+    int16_t *const *lower = mix.weights[1] == 0 ? upper : resampled_row(sampler, mix.at[1]);
+    for (int p = 0; p < sampler->plane_count; p++) {
+        sampler->rows->blend(upper[p], lower[p], mix.weights[0], mix.weights[1], sampler->out[p],
+                             width);
+    }
+}
