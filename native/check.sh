@@ -1,5 +1,5 @@
 #!/bin/sh
-# What proves the C library beyond its tests, each by one command. Needs, of Debian: cmake clang
+# What checks the C library and the kernels, each by one command. Needs, of Debian: cmake clang
 # spin musl-tools gcc-aarch64-linux-gnu gcc-arm-linux-gnueabihf qemu-user-static.
 #
 #   check.sh compilers     gcc, clang and musl-gcc, warnings are errors; all tests under each
@@ -8,7 +8,7 @@
 #                          layout, not memory ordering: qemu on x86-64 reorders as x86-64 does)
 #   check.sh spin          the models, and that they notice each weakened ordering site
 #   check.sh mutants       each ordering site weakened: a test or a model has to notice
-#   check.sh fuzz [S]      each fuzzer for S seconds (default 20), from its corpus
+#   check.sh fuzz [S]      each fuzzer for S seconds (default 20; the kernels' for 2/5 of that)
 #   check.sh soak          the tests with their full counts
 #   check.sh all           everything but soak
 #
@@ -56,9 +56,11 @@ fuzz() {
     for target in "$native"/fuzz/*_fuzz.c; do
         name=$(basename "$target" _fuzz.c)
         echo "== fuzz $name"
+        # The kernels' tests run the same cases from random seeds, so their fuzzer needs less time.
+        [ "$name" = kernels ] && limit=$(((seconds * 2 + 4) / 5)) || limit=$seconds
         # New finds go to the build folder; the corpus in the repository is read.
         mkdir -p "$build/fuzz/corpus/$name"
-        if ! "$build/fuzz/fuzz/${name}_fuzz" -max_total_time="$seconds" -print_final_stats=1 \
+        if ! "$build/fuzz/fuzz/${name}_fuzz" -max_total_time="$limit" -print_final_stats=1 \
             -artifact_prefix="$build/fuzz/$name-" "$build/fuzz/corpus/$name" \
             "$native/fuzz/${name}_corpus" >"$build/fuzz/$name.log" 2>&1; then
             tail -n 40 "$build/fuzz/$name.log"

@@ -23,7 +23,7 @@ _LARGEST_STEP = 4
 
 
 class ImagePlanes(NamedTuple):
-    """Describes an image to the kernels. *fields* are an ``edge_image``; they point into *arrays*."""
+    """Describes an image to the kernels: the *fields* of an ``edge_image``, and its *arrays*."""
 
     width: int
     height: int

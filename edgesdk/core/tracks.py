@@ -100,7 +100,7 @@ class TrackTable:
         ]
 
     def restore(self, rows: Sequence[TrackRow], last_id: int) -> None:
-        """Replaces all tracks. Raises OverflowError, and changes nothing, if a number is too large."""
+        """Replaces all tracks. If a number is too large, raises OverflowError instead."""
         fields = [(*row[:5], np.reshape(row.numbers, (5, 4)).tolist()) for row in rows]
         tracks = ffi.new("edge_track[]", fields)
         self._tracker.last_id = last_id

@@ -216,7 +216,7 @@ class ImageEncoder:
             planes = ImagePlanes.of_pixels(image.image, self._colour)
             return (planes, self._whole, self._whole), image.geometry
         pixels, colour, box = image
-        colour = getattr(colour, "name", colour)
+        colour = str(getattr(colour, "name", colour))
         if not isinstance(pixels, YuvImage) and colour not in ("BGR", "RGB", "GRAY"):
             pixels = _as_yuv(pixels, colour)
         planes = _planes_of(pixels, colour)

@@ -10,9 +10,12 @@ may go or change.
 
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 from edgesdk.core._native import ffi, lib
+
+HEADERS = Path(__file__).resolve().parents[1] / "include" / "edgesdk"
 
 
 def structure(name: str) -> dict[str, Any]:
@@ -42,7 +45,12 @@ def dump() -> dict[str, Any]:
             constants[name] = value
         else:
             functions[name] = ffi.typeof(ffi.addressof(lib, name)).cname
-    return {"types": types, "functions": functions, "constants": constants}
+    # The module also has the kernels, which are no part of the library.
+    public = {
+        word for h in HEADERS.glob("*.h") for word in re.findall(r"\w+", h.read_text("utf-8"))
+    }
+    parts = {"types": types, "functions": functions, "constants": constants}
+    return {part: {k: v for k, v in found.items() if k in public} for part, found in parts.items()}
 
 
 if __name__ == "__main__":

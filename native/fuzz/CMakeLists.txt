@@ -3,6 +3,8 @@
 #   build-fuzz/fuzz/ring_header_fuzz native/fuzz/ring_header_corpus
 # The library itself has to be instrumented too, or the fuzzer is blind.
 target_compile_options(edge_objects PRIVATE -fsanitize=fuzzer-no-link,address,undefined)
+target_compile_options(edge_kernels PRIVATE -fsanitize=fuzzer-no-link,address,undefined
+  -fno-sanitize-recover=all)
 set_target_properties(edgesdk_shared PROPERTIES EXCLUDE_FROM_ALL ON)
 file(GLOB fuzz_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_fuzz.c)
 foreach(source ${fuzz_sources})
@@ -13,3 +15,4 @@ foreach(source ${fuzz_sources})
   target_link_options(${name} PRIVATE -fsanitize=fuzzer,address,undefined)
   target_link_libraries(${name} PRIVATE edge_options edgesdk_static)
 endforeach()
+target_link_libraries(kernels_fuzz PRIVATE edge_kernels)

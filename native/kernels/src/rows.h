@@ -45,6 +45,8 @@ struct rows {
                    const uint8_t *v, uint8_t *red, uint8_t *green, uint8_t *blue, size_t count);
     void (*interleave)(const uint8_t *first, const uint8_t *second, const uint8_t *third,
                        uint8_t *out, size_t count);
+    /* Copies every third byte: one channel of packed pixels. */
+    void (*take_thirds)(const uint8_t *row, uint8_t *out, size_t count);
     void (*to_floats)(const uint8_t *row, float factor, float shift, float *out, size_t count);
     void (*to_bytes)(const float *row, float scale, uint8_t *out, size_t count);
 };

@@ -77,6 +77,14 @@ ROWS_TARGET static inline void interleave(const uint8_t *restrict first,
     }
 }
 
+ROWS_TARGET static inline void take_thirds(const uint8_t *restrict row, uint8_t *restrict out,
+                                           size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        out[i] = row[3 * i];
+    }
+}
+
 ROWS_TARGET static inline void to_floats(const uint8_t *restrict row, float factor, float shift,
                                          float *restrict out, size_t count)
 {

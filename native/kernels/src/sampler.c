@@ -81,8 +81,8 @@ void edge_sampler_start(struct sampler *sampler, const edge_rectangle *from,
 {
     struct axis horizontal = axis_of(from->x, from->width, to->width, sampler->halved);
     sampler->vertical = axis_of(from->y, from->height, to->height, sampler->halved);
-    sampler->copies =
-        !horizontal.resized && !sampler->vertical.resized && !sampler->halved && sampler->step == 1;
+    sampler->copies = !horizontal.resized && !sampler->vertical.resized && !sampler->halved &&
+                      (sampler->step == 1 || sampler->step == 3);
     sampler->held[0] = sampler->held[1] = -1;
     sampler->last = (struct mix){{-1, -1}, {0, 0}};
 
@@ -124,7 +124,12 @@ void edge_sampler_row(struct sampler *sampler, int32_t y)
     size_t width = (size_t)sampler->taps.count;
     if (sampler->copies) {
         for (int p = 0; p < sampler->plane_count; p++) {
-            memcpy(sampler->out[p], sampler->planes[p] + y * sampler->stride, width);
+            const uint8_t *row = sampler->planes[p] + y * sampler->stride;
+            if (sampler->step == 1) {
+                memcpy(sampler->out[p], row, width);
+            } else {
+                sampler->rows->take_thirds(row, sampler->out[p], width);
+            }
         }
         return;
     }

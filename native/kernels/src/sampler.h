@@ -37,7 +37,7 @@ struct sampler {
 
     struct axis vertical;
     struct taps taps;
-    bool copies;              /* whether an output row is a source row as it is */
+    bool copies;              /* whether an output row has the samples of a source row */
     int16_t *resampled[2][3]; /* the last even and the last odd source row, by plane */
     int32_t held[2];          /* their numbers */
     struct mix last;          /* what `out` holds */

@@ -1,0 +1,11 @@
+/* Images of any geometry, and whatever a model may output, through each kernel. */
+#include "../tests/kernel_cases.h"
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
+{
+    static void (*const cases[])(struct draw *) = {image_case, floats_case, yolo_case,
+                                                   tracker_case};
+    struct draw d = {.bytes = data, .size = size, .seed = 1};
+    cases[below(&d, 4)](&d);
+    return 0;
+}

@@ -1,0 +1,270 @@
+/* kernel_cases.h - arbitrary calls of each kernel, with what must hold afterwards.
+ *
+ * The tests draw the cases from seeds, and the fuzzer from its input. Every buffer has exactly the
+ * documented size, so that the sanitizers see any access beyond it.
+ */
+#ifndef EDGE_KERNEL_CASES_H
+#define EDGE_KERNEL_CASES_H
+
+#include "check.h"
+
+#include <edgesdk/boxes.h>
+#include <edgesdk/image.h>
+#include <edgesdk/tracker.h>
+
+#include <errno.h>
+#include <math.h>
+#include <stdbool.h>
+
+/* Choices come from `bytes` while they last, and then from `seed`. */
+struct draw {
+    const uint8_t *bytes;
+    size_t size;
+    uint64_t seed;
+    void *owned[16];
+    size_t owned_count;
+};
+
+/* Returns a number from 0 to `limit` - 1, which is at most 255. */
+static inline int32_t below(struct draw *d, int32_t limit)
+{
+    if (d->size == 0) {
+        return (int32_t)(next_random(&d->seed) >> 40) % limit;
+    }
+    d->size--;
+    return *d->bytes++ % limit;
+}
+
+/* Returns a multiple of `unit` from 0 to 16 times it, or rarely an extreme value. */
+static inline float hostile_number(struct draw *d, float unit)
+{
+    static const float extremes[] = {NAN, INFINITY, -INFINITY, 3e38f, -3e38f, 1e-38f, -1};
+    return below(d, 64) == 63 ? extremes[below(d, 7)] : (float)below(d, 17) * unit;
+}
+
+/* Returns uninitialised memory that lives until release_all(). */
+static inline void *owned(struct draw *d, size_t bytes)
+{
+    void *memory = malloc(bytes > 0 ? bytes : 1);
+    CHECK(memory != NULL && d->owned_count < sizeof d->owned / sizeof *d->owned);
+    return d->owned[d->owned_count++] = memory;
+}
+
+static inline void release_all(struct draw *d)
+{
+    while (d->owned_count > 0) {
+        free(d->owned[--d->owned_count]);
+    }
+}
+
+static inline uint8_t *noise(struct draw *d, size_t bytes)
+{
+    uint8_t *memory = owned(d, bytes);
+    for (size_t i = 0; i < bytes; i++) {
+        memory[i] = (uint8_t)(next_random(&d->seed) >> 56);
+    }
+    return memory;
+}
+
+static inline const uint8_t *noisy_plane(struct draw *d, int32_t width, int32_t height,
+                                         ptrdiff_t stride, int32_t step)
+{
+    ptrdiff_t above = (height - 1) * (stride < 0 ? -stride : stride);
+    return noise(d, (size_t)(above + (width - 1) * step + 1)) + (stride < 0 ? above : 0);
+}
+
+static inline edge_rectangle rectangle_within(struct draw *d, int32_t width, int32_t height)
+{
+    edge_rectangle r = {0, 0, width, height};
+    if (below(d, 2)) {
+        r.x = below(d, width);
+        r.y = below(d, height);
+        r.width = 1 + below(d, width - r.x);
+        r.height = 1 + below(d, height - r.y);
+    }
+    return r;
+}
+
+static inline edge_image noisy_image(struct draw *d)
+{
+    edge_image image = {.kind = below(d, 4)};
+    image.width = 1 + below(d, 255);
+    image.height = 1 + below(d, 9);
+    image.step = 1 + below(d, 4);
+    image.stride = (image.width * image.step + 3) * (below(d, 3) - 1);
+    image.chroma_step = 1 + below(d, 2);
+    image.chroma_stride = (image.width + 1) / 2 * image.chroma_step;
+    image.colour_space = below(d, 6);
+    image.colour_range = below(d, 4);
+    for (int p = 0; p < 3; p++) {
+        image.planes[p] = p > 0 && image.kind == EDGE_PLANES_YUV
+                              ? noisy_plane(d, (image.width + 1) / 2, (image.height + 1) / 2,
+                                            image.chroma_stride, image.chroma_step)
+                              : noisy_plane(d, image.width, image.height, image.stride, image.step);
+    }
+    return image;
+}
+
+/* Every byte is written, and the vector code writes the same as the portable code. */
+static inline void image_case(struct draw *d)
+{
+    edge_image_job job = {.image = noisy_image(d)};
+    job.from = rectangle_within(d, job.image.width, job.image.height);
+    edge_tensor_format format = {.factor = {0.5f, 0.5f, 0.5f, 1}, .shift = {-1, -1, -1, 0}};
+    format.width = below(d, 3) ? 1 + below(d, 100) : job.from.width;
+    format.height = below(d, 2) ? 1 + below(d, 12) : job.from.height;
+    format.kind = below(d, 3);
+    format.alpha = below(d, 4) == 0;
+    format.planar = below(d, 2);
+    format.item_bytes = 1 << below(d, 4);
+    format.affine = format.item_bytes == 4 && below(d, 2);
+    format.shift[1] += (float)below(d, 2);
+    size_t channels = format.kind == EDGE_PLANES_GRAY ? 1 : 3 + (size_t)format.alpha;
+    size_t pixel_bytes = channels * (size_t)format.item_bytes;
+    format.table = format.item_bytes > 1 || below(d, 2) ? noise(d, 256 * pixel_bytes) : NULL;
+    job.to = rectangle_within(d, format.width, format.height);
+
+    size_t bytes = (size_t)(format.width * format.height) * pixel_bytes;
+    size_t room = (size_t)(format.width + EDGE_IMAGE_SPARE_COLUMNS) * EDGE_IMAGE_SCRATCH;
+    void *scratch = owned(d, room), *out[2];
+    for (int vectors = 0; vectors < 2; vectors++) {
+        out[vectors] = memset(owned(d, bytes), vectors, bytes);
+        edge_image_use_vectors(vectors);
+        CHECK_EQ(edge_image_convert(&job, 1, &format, out[vectors], scratch, room), 0);
+    }
+    CHECK_EQ(edge_image_convert(&job, 1, &format, out[0], scratch, room - 1), -EINVAL);
+    edge_rectangle *spoiled = below(d, 2) ? &job.from : &job.to;
+    spoiled->x = below(d, 2) ? INT32_MAX : -1;
+    CHECK_EQ(edge_image_convert(&job, 1, &format, out[0], scratch, room), -EINVAL);
+    CHECK(memcmp(out[0], out[1], bytes) == 0);
+    release_all(d);
+}
+
+/* Each float becomes the nearest byte, in its pixel. */
+static inline void floats_case(struct draw *d)
+{
+    size_t pixels = (size_t)below(d, 200) * 7;
+    int planar = below(d, 2);
+    edge_image_use_vectors(below(d, 2));
+    float *values = owned(d, 3 * pixels * sizeof *values);
+    uint8_t *out = owned(d, 3 * pixels);
+    for (size_t i = 0; i < 3 * pixels; i++) {
+        values[i] = hostile_number(d, 8.1f);
+    }
+    edge_image_from_floats(values, pixels, planar, 2, out);
+    for (size_t i = 0; i < 3 * pixels; i++) {
+        float value = 2 * values[planar ? i % 3 * pixels + i / 3 : i];
+        CHECK_EQ(out[i], value >= 255 ? 255 : value > 0 ? lrintf(value) : 0);
+    }
+    release_all(d);
+}
+
+/* Detections are sorted, reach the threshold, have a class of the model and lie in the frame. */
+static inline void yolo_case(struct draw *d)
+{
+    edge_yolo yolo = {.width = 64, .height = 48, .threshold = 0.25f};
+    yolo.rows = (uint32_t)below(d, 60);
+    yolo.objectness = below(d, 2);
+    yolo.classes = (uint32_t)(below(d, 10) + !yolo.objectness);
+    yolo.oriented = below(d, 4) == 0;
+    yolo.columns = 4 + yolo.classes + (uint32_t)(yolo.objectness + yolo.oriented + below(d, 2));
+    yolo.transposed = below(d, 2);
+    yolo.units = below(d, 3);
+    float *cells = owned(d, 3 * yolo.rows * sizeof *cells);
+    for (uint32_t i = 0; i < 3 * yolo.rows; i++) {
+        cells[i] = (float)(i % 8);
+    }
+    yolo.cells = below(d, 3) ? NULL : cells;
+    float *output = owned(d, yolo.rows * yolo.columns * sizeof *output);
+    for (uint32_t i = 0; i < yolo.rows * yolo.columns; i++) {
+        output[i] = hostile_number(d, 1.0f / 16);
+    }
+    const int32_t ignored[] = {2, 5};
+    edge_selection selection = {
+        .iou = 0.5f, .class_offset = 1, .ignored = ignored, .ignored_count = 2};
+    selection.keep = (uint32_t)below(d, 40);
+    selection.suppress = below(d, 2);
+    selection.agnostic = below(d, 2);
+    size_t most = selection.keep < yolo.rows ? selection.keep : yolo.rows;
+    edge_yolo_job job = {output, {{100, 80}, {-3, 2}, {2, 1.5}}, {0}};
+    job.found.corners = owned(d, 4 * most * sizeof(float));
+    job.found.scores = owned(d, most * sizeof(float));
+    job.found.classes = owned(d, most * sizeof(int32_t));
+    size_t room = (yolo.rows + EDGE_BOXES_SPARE) * EDGE_BOXES_SCRATCH;
+    void *scratch = owned(d, room);
+
+    CHECK_EQ(edge_yolo_detect(&yolo, &selection, &job, 1, scratch, room - 1), -EINVAL);
+    CHECK_EQ(edge_yolo_detect(&yolo, &selection, &job, 1, scratch, room), 0);
+    CHECK(job.found.count <= most);
+    for (uint32_t i = 0; i < job.found.count; i++) {
+        const float *box = job.found.corners + 4 * i, *score = job.found.scores + i;
+        int32_t label = job.found.classes[i];
+        CHECK(0 <= box[0] && box[0] < box[2] && box[2] <= 100);
+        CHECK(0 <= box[1] && box[1] < box[3] && box[3] <= 80);
+        CHECK(*score >= yolo.threshold && *score <= (i > 0 ? score[-1] : 1));
+        CHECK((label == 1 || (label > 1 && label <= (int32_t)yolo.classes)) && label != 2 &&
+              label != 5);
+    }
+    release_all(d);
+}
+
+static inline void step_case(struct draw *d, edge_tracker *tracker, edge_tracker_frame *frame)
+{
+    uint32_t count = frame->count = (uint32_t)below(d, 12);
+    double *boxes = owned(d, 4 * count * sizeof *boxes), *scores = owned(d, count * sizeof *scores);
+    int32_t *labels = owned(d, count * sizeof *labels);
+    int64_t *ids = owned(d, count * sizeof *ids);
+    for (uint32_t i = 0; i < count; i++) {
+        for (uint32_t k = 0; k < 4; k++) {
+            boxes[4 * i + k] = hostile_number(d, 1) + (k < 2 ? 0.0 : 30.0);
+        }
+        scores[i] = hostile_number(d, 1.0f / 16);
+        labels[i] = below(d, 2);
+    }
+    frame->boxes = boxes;
+    frame->scores = scores;
+    frame->labels = labels;
+    tracker->capacity = tracker->count + count;
+    tracker->tracks = realloc(tracker->tracks, tracker->capacity * sizeof(edge_track) + 1);
+    CHECK(tracker->tracks != NULL);
+    size_t room = (tracker->capacity + EDGE_TRACKER_SPARE) * EDGE_TRACKER_SCRATCH;
+    void *scratch = owned(d, room);
+
+    CHECK_EQ(edge_tracker_step(tracker, frame, ids, scratch, room - 1), -EINVAL);
+    int tracked = edge_tracker_step(tracker, frame, ids, scratch, room);
+    for (uint32_t i = 0; i < count; i++) {
+        CHECK(ids[i] >= 0 && ids[i] <= tracker->last_id);
+        tracked -= ids[i] > 0;
+        for (uint32_t k = 0; k < i; k++) {
+            CHECK(ids[i] == 0 || ids[i] != ids[k]);
+        }
+    }
+    CHECK_EQ(tracked, 0);
+    if (below(d, 8) == 0) {
+        edge_filter *filters = owned(d, tracker->count * sizeof *filters);
+        edge_tracker_export(tracker, filters);
+        for (uint32_t i = 0; i < tracker->count; i++) {
+            tracker->tracks[i].filter = filters[i];
+        }
+        edge_tracker_import(tracker);
+    }
+    release_all(d);
+}
+
+/* Whatever the boxes and the clock do, a step ends, and no id occurs twice in a frame. */
+static inline void tracker_case(struct draw *d)
+{
+    edge_tracker tracker = {.high = 0.5, .low = 0.1, .start = 0.6, .overlap = 0.2, .lost = 1e9};
+    tracker.confirm = 1 + below(d, 3);
+    uint64_t now = 0;
+    for (int32_t i = 0, frames = below(d, 30); i < frames; i++) {
+        uint64_t elapsed = below(d, 32) ? (uint64_t)below(d, 16) * 100000000u : UINT64_C(1) << 63;
+        now += elapsed;
+        edge_tracker_frame frame = {
+            .now = (int64_t)now, .elapsed = (double)elapsed, .retention = 1e9, .first = i == 0};
+        step_case(d, &tracker, &frame);
+    }
+    free(tracker.tracks);
+}
+
+#endif
