@@ -67,6 +67,7 @@ DEPRECATED = {
 }
 
 MOVED = {
+    "edgesdk.cli.adapt": ("edgesdk.history.adapt_model",),
     "edgesdk.cli.agent": ("edgesdk.assembly.member",),
     "edgesdk.cli.ask_cluster": ("edgesdk.cluster.broadcast", "edgesdk.cli.options"),
     "edgesdk.cli.bench": ("edgesdk.profiling.bench",),
@@ -83,6 +84,7 @@ MOVED = {
     "edgesdk.cli.serve": ("edgesdk.integrations.pool_config", "edgesdk.integrations.pool_setup"),
     "edgesdk.cli.service": ("edgesdk.host.service",),
     "edgesdk.cli.run": ("edgesdk.assembly.history",),
+    "edgesdk.cli.title": ("edgesdk.host.title",),
     "edgesdk.cli.web_ui": ("edgesdk.assembly.web_ui",),
 }
 """For each module that has lost names, or has moved as a whole, the modules that have them now."""

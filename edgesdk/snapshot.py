@@ -6,6 +6,7 @@ them. This module depends on neither side.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
@@ -283,3 +284,30 @@ class NodeView(Protocol):
 
     def preview(self, camera: str) -> Preview:
         """Opens a live preview of *camera*. Raises KeyError for an unknown camera."""
+
+
+_WINDOW_S = 3.0
+
+
+class FrameRates:
+    """Computes recent input and output frame rates from snapshots."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, dict[object, int]]] = deque()
+
+    def update(self, now: NodeSnapshot) -> None:
+        counts: dict[object, int] = {name: view.frames for name, view in now.cameras.items()}
+        for app, summary in now.applications.items():
+            for camera, found in summary.cameras.items():
+                counts[app, camera] = found.frames.ok + found.frames.late
+        self._seen.append((now.seconds, counts))
+        while len(self._seen) > 2 and now.seconds - self._seen[0][0] > _WINDOW_S:
+            self._seen.popleft()
+
+    def of(self, key: object) -> float:
+        """Returns the frame rate of a camera (its name) or of an (application, camera)."""
+        if len(self._seen) < 2:
+            return 0.0
+        (start, before), (end, after) = self._seen[0], self._seen[-1]
+        gained = after.get(key, 0) - before.get(key, 0)
+        return gained / (end - start) if end > start else 0.0

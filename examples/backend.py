@@ -3,16 +3,18 @@
 edgesdk run examples/backend.py:colours --camera street=VIDEO --out results.jsonl
 
 In a package, list it under [project.entry-points."edgesdk.backends"] instead of registering it. See
-docs/backends.md.
+docs/backends.md. It needs the onnx package, because OpenCV does not report a model's inputs.
 """
 
 from pathlib import Path
 
 import cv2
 import numpy as np
+import onnx
+from google.protobuf.message import DecodeError
 
 import edgesdk as edge
-from edgesdk.errors import ModelInvalid
+from edgesdk.errors import CardError, ModelInvalid, ModelUnsupported
 from edgesdk.inference import (
     BaseBackend,
     CheckedSession,
@@ -22,6 +24,7 @@ from edgesdk.inference import (
     TensorSpec,
     register_backend,
 )
+from edgesdk.inference.model_file import card_shapes, check_outputs, check_size
 
 
 class OpenCvDnn(BaseBackend):
@@ -36,18 +39,45 @@ class OpenCvDnn(BaseBackend):
 
     def load(self, artifact, device, options):
         self.require(device)
+        model = artifact.model
+        shapes = input_shapes(model)
         try:
-            return OpenCvSession(cv2.dnn.readNetFromONNX(str(artifact.model.path)), artifact)
+            net = cv2.dnn.readNetFromONNX(str(model.path))
+            check_outputs(model, net.getUnconnectedOutLayersNames())
+            return OpenCvSession(net, shapes, artifact)
         except cv2.error as error:
-            raise ModelInvalid(f"OpenCV cannot read {artifact.model.path}: {error}") from error
+            raise ModelInvalid(f"OpenCV cannot run {model.path}: {error}") from error
+
+
+def input_shapes(model):
+    """Validates the file against its card, and returns the inputs' shapes at batch size 1."""
+    try:
+        document = onnx.load(model.path)
+        onnx.checker.check_model(document)
+    except (DecodeError, onnx.checker.ValidationError) as error:
+        raise ModelInvalid(f"{model.path} is not a valid ONNX model: {error}") from error
+    graph = document.graph
+    custom = tuple({n.op_type for n in graph.node if not onnx.defs.has(n.op_type, n.domain)})
+    if custom:
+        raise ModelUnsupported(f"OpenCV lacks {', '.join(custom)} for {model.path.name}", custom)
+    weights = {tensor.name for tensor in graph.initializer}
+    inputs = [one for one in graph.input if one.name not in weights]
+    shapes = {}
+    for one, card in zip(inputs, card_shapes(model, [[i.name] for i in inputs]), strict=True):
+        fixed = [dim.dim_value for dim in one.type.tensor_type.shape.dim]  # 0 where dynamic
+        wanted = card or fixed
+        pairs = list(zip(fixed, wanted, strict=False))
+        if len(wanted) != len(fixed) or any(have and 0 < want != have for have, want in pairs):
+            raise CardError(f"input {one.name!r} of {model.path.name} is {fixed}, not {card}")
+        shapes[one.name] = tuple(have or max(1, want) for have, want in pairs)
+        check_size(str(model.path), one.name, shapes[one.name], 4)
+    return shapes
 
 
 class OpenCvSession(CheckedSession):
-    def __init__(self, net, artifact):
+    def __init__(self, net, shapes, artifact):
         self._net = net
         self._names = net.getUnconnectedOutLayersNames()
-        # OpenCV does not report a model's inputs, so use the card's
-        shapes = artifact.model.inputs
         found = self._run({name: np.zeros(shape, np.float32) for name, shape in shapes.items()}, 1)
         super().__init__(
             IOSpec(

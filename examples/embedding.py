@@ -1,13 +1,11 @@
-"""Embeds edgesdk in a Python program and receives results in a callback.
+"""Embeds edgesdk in a Python program and iterates over the results.
 
 python examples/embedding.py VIDEO
 """
 
 import sys
-from typing import Any
 
 import edgesdk as edge
-from edgesdk.runtime import Node
 
 
 @edge.app(deadline="1s")
@@ -18,18 +16,17 @@ def people(camera: edge.Camera):
 
 def main(video: str) -> None:
     seen: list[int] = []
-
-    def on_result(record: dict[str, Any]) -> None:
-        if record["state"] == "ok":
-            (detections,) = record["outputs"].values()
-            seen.append(len(detections["items"]))
-
-    with Node([people], {"street": f"file:{video}"}, on_result=on_result) as node:
-        node.wait(10)
+    # With a configuration file: edge.start_node("node.toml")
+    cameras = {"street": f"file:{video}"}
+    with edge.start_node(apps=[people], cameras=cameras, standing=False) as node:
+        for record in node.results():  # until the video ends
+            if record["state"] == "ok":
+                (detections,) = record["outputs"].values()
+                seen.append(len(detections["items"]))
     frames = node.summary().applications["people"].cameras["street"].frames
     print(
-        f"{frames.ok} of {frames.captured} frames processed, at most {max(seen)} people in one "
-        "frame"
+        f"{frames.ok} of {frames.captured} frames processed, at most {max(seen, default=0)} "
+        "people in one frame"
     )
 
 

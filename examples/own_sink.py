@@ -2,36 +2,39 @@
 
     edgesdk run own_sink.py:people --camera street=file:street.mp4 --duration 20
 
-Any function that takes one record is a sink. It runs on a dedicated thread, and records wait for it
-in a bounded outbox. If it raises an exception, the same record is delivered again.
+Records wait for the writer in an outbox on disk. If it raises an exception, they are delivered
+again later, also after a restart. See docs/sinks.md.
 """
 
 import sqlite3
+from contextlib import closing
 
 import edgesdk as edge
+from edgesdk.sinks import RecordWriter
 
 
-def keep(record: dict) -> None:
-    """Adds the people of one frame; a record that comes twice, after a crash, counts once."""
-    if record["outputs"] is None:
-        return  # the frame was dropped, or failed: "state" and "reason" say so
-    with sqlite3.connect("people.db") as database:
-        database.execute(
-            "CREATE TABLE IF NOT EXISTS people (id TEXT PRIMARY KEY, camera, at_ns, now)"
-        )
-        database.execute(
-            "INSERT OR IGNORE INTO people VALUES (?, ?, ?, ?)",
-            (
-                record["id"],
-                record["camera"],
-                record["captured"]["utc_ns"],
-                record["outputs"]["people"]["now"],
-            ),
-        )
+class PeopleTable(RecordWriter):
+    kind = "sqlite"
+
+    def __init__(self, path: str) -> None:
+        self.target = path  # with the kind, this identifies the outbox
+
+    def deliver(self, entries) -> None:
+        """Adds a row per frame. A record that comes twice, after a crash, counts once."""
+        rows = [
+            (one["id"], one["camera"], one["captured"]["utc_ns"], one["outputs"]["people"]["now"])
+            for one in (entry.record for entry in entries)
+            if one["outputs"] is not None  # otherwise the frame was dropped or failed
+        ]
+        with closing(sqlite3.connect(self.target)) as database, database:
+            database.execute(
+                "CREATE TABLE IF NOT EXISTS people (id TEXT PRIMARY KEY, camera, at_ns, now)"
+            )
+            database.executemany("INSERT OR IGNORE INTO people VALUES (?, ?, ?, ?)", rows)
 
 
 @edge.app(deadline="1s")
 def people(camera: edge.Camera):
-    """People in view, kept in people.db."""
+    """Stores the number of people in view in people.db."""
     tracks = camera.sample(fps=5).detect("person-ssdlite", score=0.4, regions="auto").track()
-    return {"people": tracks.count().to_callback(keep, name="people")}
+    return {"people": tracks.count().to_sink(PeopleTable("people.db"), name="people")}

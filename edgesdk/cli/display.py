@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -20,7 +19,7 @@ from rich.text import Text
 
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.records import CameraFrames, Check, RunSummary, print_line
-from edgesdk.snapshot import CameraView, NodeSnapshot
+from edgesdk.snapshot import CameraView, FrameRates, NodeSnapshot
 
 if TYPE_CHECKING:
     from edgesdk.assembly import RunningNode
@@ -37,7 +36,6 @@ console = Console(stderr=True, highlight=False, soft_wrap=not sys.stderr.isatty(
 NOTHING = RunSummary(seconds=0.0, applications={}, cameras={}, inferences={}, operators={})
 """The summary of a run that was stopped before it had begun."""
 
-_WINDOW_S = 3.0
 _COLOURS = {
     "streaming": "green",
     "connecting": "yellow",
@@ -67,29 +65,6 @@ def checks_table(parts: Iterable[tuple[str, str, Sequence[Check]]]) -> Table:
             words += [f"-> {check.next_step}"] if check.next_step else []
             table.add_row(Text(f"  {check.name}"), _MARKS[check.state], Text("\n".join(words)))
     return table
-
-
-class FrameRates:
-    """Computes recent input and output frame rates from snapshots."""
-
-    def __init__(self) -> None:
-        self._seen: deque[tuple[float, dict[object, int]]] = deque()
-
-    def update(self, now: NodeSnapshot) -> None:
-        counts: dict[object, int] = {name: view.frames for name, view in now.cameras.items()}
-        for app, camera, found in _pairs(now):
-            counts[app, camera] = found.frames.ok + found.frames.late
-        self._seen.append((now.seconds, counts))
-        while len(self._seen) > 2 and now.seconds - self._seen[0][0] > _WINDOW_S:
-            self._seen.popleft()
-
-    def of(self, key: object) -> float:
-        """Returns the frame rate of a camera (its name) or of an (application, camera)."""
-        if len(self._seen) < 2:
-            return 0.0
-        (start, before), (end, after) = self._seen[0], self._seen[-1]
-        gained = after.get(key, 0) - before.get(key, 0)
-        return gained / (end - start) if end > start else 0.0
 
 
 def render(now: NodeSnapshot, rates: FrameRates) -> RenderableType:

@@ -11,11 +11,9 @@ import typer
 from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.durations import format_size, format_time
-from edgesdk.errors import HistoryError, UsageError
+from edgesdk.errors import HistoryError
 
 if TYPE_CHECKING:
-    from edgesdk.config import Config
-    from edgesdk.history.archive import Archive
     from edgesdk.history.forgetting import Erasure
 
 _NAMED = 5
@@ -51,6 +49,7 @@ def forget(
     """
     from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import Archive
+    from edgesdk.history.forget_scope import folders_to_forget
     from edgesdk.history.forgetting import forget_span
     from edgesdk.history.node_history import history_root
     from edgesdk.history.spans import parse_span
@@ -63,7 +62,11 @@ def forget(
         return
     settings = run_settings(config)
     archive = Archive(history_root(settings, history))
-    folders = _folders(archive, camera, settings, any_owner=any_owner, as_node=config is not None)
+    folders, warning = folders_to_forget(
+        archive, camera, settings, any_owner=any_owner, as_node=config is not None
+    )
+    if warning:
+        print(f"warning: {warning}", file=sys.stderr)
     if dry_run or asks:
         planned = forget_span(archive, folders, *span, dry_run=True)
         _show(camera, planned, span, done=False)
@@ -78,39 +81,6 @@ def forget(
             "command where the folder can be written"
         ) from None
     _show(camera, erased, span, done=True)
-
-
-def _folders(
-    archive: Archive, camera: str, settings: Config, *, any_owner: bool, as_node: bool
-) -> list[str]:
-    """Returns the folders to delete from. Raises UsageError.
-
-    as_node: *settings* identify the node. Otherwise the caller may be an administrator who owns
-    none of the folders.
-    """
-    from edgesdk.history.forgetting import folders_of
-    from edgesdk.history.node_history import read_note
-    from edgesdk.history.ownership import read_owner_id
-    from edgesdk.runtime.node_spec import state_directory
-
-    found = folders_of(archive, camera)
-    if not found:
-        listed = ", ".join(archive.cameras()) or "none"
-        raise UsageError(
-            f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
-        )
-    note = None if as_node else read_note(settings)
-    owner = (note and note.owner) or read_owner_id(state_directory(settings.node))
-    others = {name: mark for name, mark in found.items() if mark and mark.owner != owner}
-    if any_owner or (len(found) == 1 and not as_node):
-        others = {}
-    named = ", ".join(f"{archive.root / name} ({mark.node})" for name, mark in others.items())
-    words = f"another node recorded {named}; --any-owner deletes there too"
-    if len(others) == len(found):
-        raise UsageError(words)
-    if others:
-        print(f"warning: {words}", file=sys.stderr)
-    return [name for name in found if name not in others]
 
 
 def _forget_everywhere(

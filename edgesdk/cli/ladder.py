@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 import typer
@@ -13,10 +11,6 @@ import typer
 from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Until
 from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder
-
-if TYPE_CHECKING:
-    from edgesdk.graph import Application
-    from edgesdk.runtime import Node
 
 
 class LadderDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,48 +59,23 @@ def ladder(
     Example:
       edgesdk ladder people.py:people --camera yard=yard.mp4
     """
-    from edgesdk.capture import Kind, parse_source
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.run import named_cameras, run_settings
-    from edgesdk.graph import load_application
-    from edgesdk.history.archive import Archive
-    from edgesdk.history.ladder import Excerpt, LadderSearch
-    from edgesdk.history.node_history import history_root
-    from edgesdk.history.past import node_of_the_past
+    from edgesdk.history.camera_ladders import measure_ladders
     from edgesdk.history.spans import parse_span
     from edgesdk.records import print_line
-    from edgesdk.runtime import Node
-    from edgesdk.runtime.ladders import check_ladders, write_ladders
-    from edgesdk.runtime.node_spec import state_directory
 
     if pictures < 1:
         raise UsageError(f"--pictures is {pictures}; expected a number above 0")
     os.nice(10)  # Live cameras have priority. Threads started later inherit this.
     settings = run_settings(config)
-    check_ladders(state_directory(settings.node))  # before minutes of measuring
-    # Use only [node]; the file's cameras, applications and sinks must not run.
-    machine = type(settings)(node=settings.node)
-    name, film, _ = camera.partition("=")
+    name, video, _ = camera.partition("=")
     span = parse_span(since, until)
-    archive = None if film else Archive(history_root(settings, history))
-    uris = named_cameras([camera]) if film else {}
-    if film and parse_source(uris[name]).kind is Kind.FILE and "pace=" not in uris[name]:
-        uris[name] += "&pace=fast" if "?" in uris[name] else "?pace=fast"  # process every frame
-
-    @contextmanager
-    def open_node(compared: Application[Any]) -> Iterator[Node]:
-        if archive is None:
-            yield Node([compared], uris, config=machine, frames=pictures)
-            return
-        some = Excerpt(archive, pictures)
-        with node_of_the_past(some, [compared], [name], *span, config=machine) as node:
-            yield node
-
+    source = named_cameras([camera])[name] if video else span
     with progress_display(as_json) as tell:
-        wanted = load_application(application)
-        search = LadderSearch(wanted, name, open_node, settings.node, pictures, tell)
-        ladders = search.run(full=full)
-    file = write_ladders(state_directory(settings.node), name, ladders)
+        ladders, file = measure_ladders(
+            settings, application, name, source, pictures, history=history, full=full, progress=tell
+        )
     if as_json:
         print_line(LadderDocument(camera=name, ladders=ladders, file=str(file)))
         return

@@ -151,7 +151,7 @@ def main() -> None:
     """Runs the console script; never returns."""
     words = sys.argv[1:]
     if any("://" in word for word in words):
-        from edgesdk.cli.title import conceal_arguments
+        from edgesdk.host.title import conceal_arguments
 
         conceal_arguments()
     if words and words[0] in _RUN_UNTIL_STOPPED:

@@ -74,6 +74,8 @@ def as_document(plan: ExecutionPlan) -> dict[str, Any]:
 
 
 def _target(params: Mapping[str, Any]) -> str:
+    if "custom" in params:
+        return redact(f"{params['custom'].kind}:{params['custom'].target}")
     function = params.get("function")
     if function is not None:
         return str(getattr(function, "__name__", type(function).__name__))

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from edgesdk.errors import UsageError
+from edgesdk.graph.operators import OPERATORS
 
 if TYPE_CHECKING:
     import duckdb
@@ -35,12 +36,22 @@ _ITEM = {
     "label": "VARCHAR",
     "track_id": "BIGINT",
 }
+_FIELD_TYPES = {
+    "int": "BIGINT",
+    "float": "DOUBLE",
+    "text": "VARCHAR",
+    "duration": "DOUBLE",
+    "ids": "BIGINT[]",
+    "dwell_times": "STRUCT(track_id BIGINT, seconds DOUBLE)[]",
+}
 _TYPES = {
-    "count": 'STRUCT(now BIGINT, total BIGINT, "new" BIGINT[])',
-    "zone_count": "STRUCT(now BIGINT, total BIGINT)",
-    "line_count": 'STRUCT("in" BIGINT, "out" BIGINT, crossed BIGINT[])',
-    "dwell": "STRUCT(tracks STRUCT(track_id BIGINT, seconds DOUBLE)[], now BIGINT, mean DOUBLE, "
-    "max DOUBLE)",
+    **{
+        kind: "STRUCT({})".format(
+            ", ".join(f'"{name}" {_FIELD_TYPES[one]}' for name, one in spec.fields.items())
+        )
+        for kind, spec in OPERATORS.items()
+        if spec.fields
+    },
     "classification": "STRUCT(items STRUCT(label_id INTEGER, label VARCHAR, score DOUBLE)[])",
     "embedding": "STRUCT(vector FLOAT[])",
 }

@@ -62,9 +62,9 @@ def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
     user_tables(file)  # reports syntax errors with their lines
     theirs: Any = tomlkit.parse(_parts(file)[1].strip("\n") + "\n")
     for table in (one for one in theirs.values() if isinstance(one, tomlkit.items.Table)):
-        for key, item in list(table.value.body):
-            if key is not None and item.trivia.comment == _OUR_LINE:
-                del table[key]
+        for marked, item in list(table.value.body):
+            if marked is not None and item.trivia.comment == _OUR_LINE:
+                del table[marked]
     ours = tomlkit.parse(f"{_OURS}\n")
     ours["schema"] = _FORMAT
     for name, entries in tables.items():

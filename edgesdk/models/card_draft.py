@@ -4,13 +4,14 @@ exporter's metadata.
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+import tomlkit
 
 from edgesdk.errors import BackendUnavailable, CardError, EdgeError, ModelInvalid
 from edgesdk.inference import (
@@ -423,12 +424,12 @@ def _key(text: str) -> str:
     return text if re.fullmatch(r"[A-Za-z0-9_-]+", text) else _toml(text)
 
 
-def _toml(value: object) -> str:
-    """A TOML value; JSON's texts and lists are TOML's too."""
+def _toml(value: Any) -> str:
+    """Formats a TOML value on one line."""
     if isinstance(value, tuple) and len(value) == 1:
         value = value[0]
     if isinstance(value, float):
         return f"{value:.6g}" if value % 1 else f"{value:.1f}"
     if isinstance(value, dict):
         return f"{{ {', '.join(f'{_key(k)} = {_toml(v)}' for k, v in value.items())} }}"
-    return json.dumps(value, ensure_ascii=False)
+    return tomlkit.item(value).as_string()

@@ -232,6 +232,8 @@ class Agent:
         self.on_reloaded: Callable[[], object] = lambda: None
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
         placer, stored = member(self, self._own), history(self._own)
+        # A program that embeds a node outside a cluster must not take over this machine's streams.
+        self._restores = self.standing and not (placer is None and (apps or cameras))
         try:
             self.node = Node(
                 apps,
@@ -270,7 +272,7 @@ class Agent:
         """
         with self._lock:
             self.node.start(progress, cancel)
-            if not self.standing:
+            if not self._restores:
                 return
             try:
                 given = recall(self._state, self._folder, self._programs)

@@ -7,9 +7,21 @@ and HTTP libraries are imported only when such a sink is opened.
 from typing import TYPE_CHECKING
 
 from edgesdk import deprecated
-from edgesdk.sinks.base import Sink, SinkSet
+from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink, SinkSet, WriterUnavailable
+from edgesdk.sinks.outbox import OutboxEntry
 
-__all__ = ["CallbackSink", "JsonLinesSink", "MqttSink", "Sink", "SinkSet", "WebhookSink"]
+__all__ = [
+    "CallbackSink",
+    "DeliveryReport",
+    "JsonLinesSink",
+    "MqttSink",
+    "OutboxEntry",
+    "RecordWriter",
+    "Sink",
+    "SinkSet",
+    "WebhookSink",
+    "WriterUnavailable",
+]
 
 
 if not TYPE_CHECKING:  # a type checker would accept any name

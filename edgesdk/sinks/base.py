@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk import deprecated
-from edgesdk.errors import UsageError
+from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.records import ResultRecord, SinkState, SinkStats, encode, record_id
 from edgesdk.redaction import redact, redact_url
-from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
+from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxEntry, OutboxLimits
 
 Record = ResultRecord | Mapping[str, Any]
 
@@ -61,7 +61,8 @@ class RecordWriter(ABC):
     """Writes records to one receiver: the protocol-specific part of a sink.
 
     A subclass sets *kind* and *target* and implements :meth:`deliver`. The other methods have
-    defaults. All methods except :meth:`abort` are called from one thread.
+    defaults. :meth:`deliver` and :meth:`close` are called on the sink's thread, :meth:`open` on the
+    thread that starts the node, and :meth:`route` and :meth:`encode` on the dispatcher.
     """
 
     kind: str
@@ -85,8 +86,11 @@ class RecordWriter(ABC):
         return encode(record)
 
     @abstractmethod
-    def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
-        """Delivers as many records as possible in bounded time. On an exception all are retried."""
+    def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport | None:
+        """Delivers as many records as possible in bounded time.
+
+        Returns None if all were delivered. On an exception all are retried.
+        """
 
     def abort(self) -> None:  # noqa: B027
         """Interrupts a running :meth:`deliver`. Called from another thread."""
@@ -209,7 +213,7 @@ class Sink:
             error = self._outbox.counts().error
             return DeliveryReport(away=None if error is None else WriterUnavailable(error))
         try:
-            delivery = self._writer.deliver(entries)
+            delivery = _report_of(self._writer.deliver(entries), entries)
         except WriterUnavailable as away:
             delivery = DeliveryReport(away=away)
         except Exception as error:
@@ -267,6 +271,14 @@ class Sink:
         return True
 
 
+def _report_of(returned: object, entries: Sequence[OutboxEntry]) -> DeliveryReport:
+    if returned is None:
+        return DeliveryReport(done=[entry.sequence for entry in entries])
+    if not isinstance(returned, DeliveryReport):
+        raise TypeError(f"deliver returned {returned!r:.60}; expected None or a DeliveryReport")
+    return returned
+
+
 def close_all(sinks: Iterable[Sink], timeout: float) -> None:
     """Flushes and closes *sinks* concurrently, within about *timeout* seconds."""
     deadline = time.monotonic() + timeout
@@ -294,11 +306,12 @@ class SinkSet:
         self._lock = threading.Lock()
 
     def open(self, kind: str, params: Mapping[str, Any]) -> Sink:
-        """Returns the running sink of *kind*: jsonl, callback, mqtt or webhook.
+        """Returns the running sink of *kind*: jsonl, callback, mqtt, webhook or sink.
 
         The parameters are ``path`` for jsonl, ``function`` for callback, ``url`` and ``topic`` for
-        mqtt, and ``url`` with optional ``batch`` and ``headers`` for webhook. Raises SinkError or
-        UsageError if the configuration can never work.
+        mqtt, ``url`` with optional ``batch`` and ``headers`` for webhook, and for sink ``custom``,
+        whose ``writer`` is a :class:`RecordWriter`. Raises SinkError or UsageError if the
+        configuration can never work.
         """
         key: object = kind, tuple(sorted((name, repr(value)) for name, value in params.items()))
         if "path" in params:
@@ -310,8 +323,11 @@ class SinkSet:
                 sink = self._new(kind, params)
                 try:
                     sink.start()
-                except BaseException:
+                except BaseException as error:
                     sink.close(0.1)
+                    if isinstance(error, Exception) and not isinstance(error, EdgeError):
+                        text = f"sink {sink.name} cannot be opened: {type(error).__name__}: {error}"
+                        raise SinkError(redact(text, sink._writer.secrets)) from error
                     raise
                 self._sinks[key] = sink
             return self._sinks[key]
@@ -355,6 +371,12 @@ class SinkSet:
             function = params["function"]
             called = getattr(function, "__qualname__", type(function).__name__)
             return CallbackSink(function, name=self._name(f"callback:{called}"))
+        if kind == "sink":
+            writer: RecordWriter = params["custom"].writer
+            outbox = DiskOutbox(self._outbox("sink", writer.target, writer.kind), self._limits)
+            sink = Sink(self._name(f"{writer.kind}:{redact(writer.target)}"), writer, outbox)
+            sink.target = redact(writer.target)
+            return sink
         if kind not in ("mqtt", "webhook"):
             raise UsageError(f"sink {kind!r}: expected jsonl, callback, mqtt or webhook")
         url, topic = params["url"], params.get("topic")

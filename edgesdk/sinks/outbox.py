@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from edgesdk.errors import SinkError
 from edgesdk.redaction import redact
@@ -56,6 +57,11 @@ class OutboxEntry:
     id: str
     route: str
     payload: bytes
+
+    @property
+    def record(self) -> Any:
+        """Returns the payload decoded from JSON: a new dict in the format of docs/results.md."""
+        return json.loads(self.payload)
 
 
 @dataclass(frozen=True)

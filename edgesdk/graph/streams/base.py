@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from dataclasses import field as dataclass_field
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, TypeVar, overload
 
 from edgesdk.errors import GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
+from edgesdk.graph.operators import numbers_of
 from edgesdk.graph.place import Place, did_you_mean, mistake
 from edgesdk.redaction import split_url
 from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
 
     from edgesdk.graph.custom import Applicable
     from edgesdk.graph.streams.detections import DetectionStream
+    from edgesdk.sinks.base import RecordWriter
 
 V = TypeVar("V")
 W = TypeVar("W")
@@ -26,6 +30,16 @@ W = TypeVar("W")
 
 class UnknownOperator(GraphError, AttributeError):
     """Also an AttributeError, so that hasattr and copy work on streams."""
+
+
+@dataclass(frozen=True)
+class CustomWriter:
+    """Holds the writer of ``to_sink``. It compares by destination, because an application's
+    function creates a new writer for each camera and at each reload."""
+
+    kind: str
+    target: str
+    writer: RecordWriter = dataclass_field(compare=False, repr=False)
 
 
 class Stream(Generic[V]):
@@ -222,6 +236,34 @@ class Stream(Generic[V]):
         _check_url("to_webhook", url, "http://HOST/PATH or https://HOST/PATH")
         return self._sink("webhook", {"url": url}, name)
 
+    @check.call_checked
+    def to_sink(self, writer: RecordWriter, *, name: str | None = None) -> Self:
+        """Delivers result records through a custom *writer*, with an outbox on disk.
+
+        Records are retried until the writer accepts them, also after a restart. Writers with the
+        same ``kind`` and ``target`` are one sink with one outbox, and only the first is used.
+
+        Args:
+            writer: An instance of a subclass of :class:`edgesdk.sinks.RecordWriter`.
+            name: The output's name in the records.
+        """
+        methods = ("deliver", "open", "route", "abort", "close")
+        if isinstance(writer, type) or not all(callable(getattr(writer, m, 0)) for m in methods):
+            raise check.wrong(
+                "to_sink",
+                "writer",
+                writer,
+                "an instance of a subclass of edgesdk.sinks.RecordWriter",
+            )
+        kind, target = getattr(writer, "kind", None), getattr(writer, "target", None)
+        if not (kind and target and isinstance(kind, str) and isinstance(target, str)):
+            raise mistake(
+                "to_sink",
+                f"{type(writer).__name__} needs the strings kind and target, which identify its "
+                'outbox, such as kind = "sqlite" and target = "people.db"',
+            )
+        return self._sink("sink", {"custom": CustomWriter(kind, target, writer)}, name)
+
     def _sink(self, kind: str, params: dict[str, Any], name: str | None) -> Self:
         if self._node.gives == "frames":
             raise _no_such_operator(self, f"to_{kind}")
@@ -299,16 +341,6 @@ def _no_such_operator(stream: Stream[Any], name: str) -> GraphError:
     )
 
 
-# The numeric fields of each measurement, most significant first.
-_NUMBERS = {
-    "count": ("now", "total"),
-    "zone_count": ("now", "total"),
-    "line_count": ("in", "out"),
-    "dwell": ("now", "mean", "max"),
-    "window": ("value", "frames", "running"),
-}
-
-
 def _window_field(node: GraphNode, field: str | None) -> str | None:
     if node.gives in ("embedding", "raw"):
         raise mistake("window", f"needs numbers, and this is a stream of {node.gives}s")
@@ -316,7 +348,7 @@ def _window_field(node: GraphNode, field: str | None) -> str | None:
         raise check.wrong(
             "window", "field", field, "no field: a classification has one number, its best score"
         )
-    known = _NUMBERS.get(node.kind) if node.gives == "measurement" else _columns(node)
+    known = numbers_of(node.kind) if node.gives == "measurement" else _columns(node)
     if known is None:  # a custom operator
         return None if field is None else check.text("window", "field", field)
     if field is None and node.gives == "measurement":

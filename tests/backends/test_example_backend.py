@@ -1,0 +1,17 @@
+"""``examples/backend.py`` passes the conformance suite, set up as in docs/backends.md."""
+
+import runpy
+from pathlib import Path
+from unittest import mock
+
+from edgesdk.testing.conformance import BackendConformance
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "backend.py"
+
+
+class TestOpenCv(BackendConformance):
+    format = "onnx"
+
+    def make_backend(self):
+        with mock.patch("edgesdk.inference.register_backend"):  # not for the other tests
+            return runpy.run_path(str(EXAMPLE))["OpenCvDnn"]()
