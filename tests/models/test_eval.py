@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ import numpy as np
 import pytest
 
 from edgesdk.config import Config, NodeConfig, ServeConfig
+from edgesdk.core.yuv import YuvImage
 from edgesdk.integrations.servers import IntegrationServers
 from edgesdk.listen import free_port
+from edgesdk.models import Codec, load_card
 from edgesdk.models.dataset import read_dataset
 from edgesdk.models.registry import CATALOGUE
 from edgesdk.runtime import Node
@@ -216,3 +219,36 @@ def test_eval_and_serve_agree_with_a_plain_onnx_runtime_loop(
             servers.close()
     print(f"plain loop {expected:.4f}, eval {result['map']:.4f}, serve {over_http:.4f}")
     assert over_http == pytest.approx(expected, abs=0.02)
+
+
+def test_resizing_yuv_planes_keeps_the_average_precision(yolox: tuple[Path, Path]) -> None:
+    """The other side converts the same whole frames with FFmpeg first."""
+    import av
+    import onnxruntime
+
+    path, annotations = yolox
+    card = load_card(path)
+    codec = Codec(card, card.variants[0])
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = onnxruntime.InferenceSession(str(path.with_name("yolox_nano.onnx")), options)
+
+    def detect(file: Path, planes: bool) -> list[tuple[str, float, Any]]:
+        photo = cv2.imread(str(file))
+        height, width = (side // 2 * 2 for side in photo.shape[:2])
+        frame = av.VideoFrame.from_ndarray(photo[:height, :width], "bgr24").reformat(
+            format="yuv420p"
+        )
+        if planes:
+            pixels = YuvImage.from_buffer(frame.to_ndarray().ravel(), width, height, width)
+        else:
+            pixels = frame.to_ndarray(format="bgr24")
+        feeds, geometries = codec.encode([(pixels, "BGR", None)])
+        outputs = {"output": session.run(None, feeds)[0]}
+        (found,) = codec.decode(outputs, geometries, score=0.01)
+        return list(zip(found.labels, found.scores.tolist(), found.boxes.tolist(), strict=True))
+
+    whole, planar = (coco_map(annotations, partial(detect, planes=p)) for p in (False, True))
+    print(f"mAP from converted frames {whole:.4f}, from planes {planar:.4f}")
+    assert whole > 0.2
+    assert planar == pytest.approx(whole, abs=0.005)

@@ -21,7 +21,7 @@ static int32_t clamp(int32_t value, int32_t low, int32_t high)
     return value < low ? low : value > high ? high : value;
 }
 
-static struct mix mix_at(const struct axis *axis, int32_t i)
+static inline struct mix mix_at(const struct axis *axis, int32_t i)
 {
     double centre = axis->origin + (i + 0.5) * axis->scale;
     if (!axis->resized) {
