@@ -55,7 +55,7 @@ class YoloLayout(NamedTuple):
 
 class BoxSelector:
     """Turns candidates in input pixels into detections in frame pixels, by descending score.
-    Immutable and thread-safe; its methods release the GIL once.
+    Immutable and thread-safe; a method makes one C call, which releases the GIL if it is long.
 
     Args:
         keep: The most detections per image.

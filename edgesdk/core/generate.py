@@ -5,13 +5,49 @@ header between ``/* cffi: begin */`` and ``/* cffi: end */``, so the interface i
 Between these markers a header may use only syntax that cffi can parse: no attributes, and no
 preprocessor directives except ``#define NAME <integer>``. ``EDGE_API`` is removed. cffi cannot
 expand the ``EDGE_ERRORS`` X-macro, so its error numbers are declared individually.
+
+cffi releases the GIL around every call. For a call of microseconds, the thread switch that follows
+costs more than the call, so the wrappers of those in :data:`RELEASES_GIL_IF` are rewritten.
 """
 
 import re
 import sys
+import warnings
 from pathlib import Path
 
 BEGIN, END = "/* cffi: begin */", "/* cffi: end */"
+
+RELEASES_GIL_IF = {
+    r"edge_sched_\w+": "0",
+    r"edge_(version|strerror|bell_ring|results_lost)": "0",
+    r"edge_ring_(commit|abort|epoch|take|skip|retain|release|get_info)": "0",
+    r"edge_boxes_select": "x0->count > 200",
+    r"edge_yolo_detect": "(double)x0->rows * x0->columns * x3 > 400000",
+    r"edge_tracker_step": "x0->count + x1->count > 100",
+}
+"""Functions that never block, by a pattern of their names. Each has the C condition, over its
+arguments x0, x1..., under which it is slow enough to release the GIL. Other functions always do."""
+
+_WRAPPER = (
+    r"Py_BEGIN_ALLOW_THREADS(\s+_cffi_restore_errno\(\);\s+\{{ (?:result = )?(?:{names})\(.*"
+    r"\s+_cffi_save_errno\(\);\s+)Py_END_ALLOW_THREADS"
+)
+
+
+def keep_gil(source: str) -> str:
+    """Applies :data:`RELEASES_GIL_IF` to cffi's C *source*. An entry that matches no wrapper only
+    causes a warning, because the module still works if another cffi writes them differently.
+    """
+    for names, condition in RELEASES_GIL_IF.items():
+        source, count = re.subn(
+            _WRAPPER.format(names=names),
+            rf"{{ PyThreadState *saved = ({condition}) ? PyEval_SaveThread() : NULL;\g<1>"
+            r"if (saved != NULL) PyEval_RestoreThread(saved); }",
+            source,
+        )
+        if count == 0:
+            warnings.warn(f"no cffi wrapper matches {names}; it releases the GIL", stacklevel=1)
+    return source
 
 
 def declarations(header: Path) -> str:
@@ -33,6 +69,8 @@ def main(output: str, *headers: str) -> None:
     includes = "\n".join(f"#include <edgesdk/{header.name}>" for header in ordered)
     builder.set_source("edgesdk.core._native", includes)
     builder.emit_c_code(output)
+    file = Path(output)
+    file.write_text(keep_gil(file.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 def _include_order(header: Path) -> tuple[int, str]:

@@ -56,7 +56,7 @@ class TrackTable:
     def step(
         self, found: Detections, now_ns: int, elapsed_ns: int, retention_ns: float, *, first: bool
     ) -> tuple[NDArray[np.int64], int]:
-        """Advances to a frame, without the GIL. Returns the track id of each detection (0 if it has
+        """Advances to a frame in one C call. Returns the track id of each detection (0 if it has
         no confirmed track), and how many have one.
 
         A missed track that moves is retained for *retention_ns*. With *first*, new tracks are

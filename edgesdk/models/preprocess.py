@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.boxes import FrameMapping
-from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat
+from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat, tensor_to_pixels
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import InputMismatch
 from edgesdk.models.card import layout_of, size_of
@@ -134,7 +134,19 @@ class ResizedImage(NamedTuple):
     geometry: Geometry
 
 
-Image = tuple[NDArray[np.uint8] | YuvImage, Any, Any] | ResizedImage
+class InputImage(NamedTuple):
+    """Holds an image that a client has already made into a tensor, which is only read.
+
+    *tensor* is ``[1, 3, height, width]`` or ``[1, height, width, 3]``, at the model's input size
+    and in the card's colour. It is uint8, or floats that are pixel values divided by *scale*.
+    """
+
+    tensor: NDArray[Any]
+    geometry: Geometry
+    scale: float = 1
+
+
+Image = tuple[NDArray[np.uint8] | YuvImage, Any, Any] | ResizedImage | InputImage
 
 
 class ImageEncoder:
@@ -161,11 +173,19 @@ class ImageEncoder:
         self._tensor = TensorFormat(
             *size, spec.colour, planar=self.layout == "NCHW", pad=self._pad, **_normalisation(spec)
         )
+        self._plain_scale = _plain_scale(spec)
         self._pool: list[NDArray[Any]] = []
         self._pool_lock = threading.Lock()
 
     def encode(self, images: Sequence[Image], batch: int) -> tuple[NDArray[Any], list[Geometry]]:
-        """Returns the tensor ``[batch, ...]`` of *images*, zero after the last, and geometries."""
+        """Returns the tensor ``[batch, ...]`` of *images*, zero after the last, and geometries.
+
+        The tensor of a lone :class:`InputImage` is returned itself if the model takes it as it is.
+        """
+        if batch == len(images) == 1 and isinstance(images[0], InputImage):
+            tensor, geometry, _ = images[0]
+            if self._takes_unchanged(images[0]):
+                return tensor if len(self._spec.shape) == 4 else tensor[0], [geometry]
         out = self._take(batch)
         if len(images) < batch:
             out[len(images) :] = 0
@@ -176,11 +196,13 @@ class ImageEncoder:
 
     def shrink(self, images: Sequence[Image]) -> list[ResizedImage]:
         """Does the first half of encode(): crop, resize and colour conversion. Encoding the results
-        produces the same bytes. The caller owns the arrays.
+        produces the same bytes. The arrays are new, unless an image has that form already.
         """
         small = []
         for image in images:
-            if not isinstance(image, ResizedImage):
+            if isinstance(image, InputImage):
+                image = self._pixels_of(image)
+            elif not isinstance(image, ResizedImage):
                 job, geometry = self._plan(image)
                 image = ResizedImage(self._small.convert(*job), geometry)
             small.append(image)
@@ -209,8 +231,30 @@ class ImageEncoder:
                 f"an image {image.shape} of {image.dtype} does not fit an input {expected} of uint8"
             )
 
+    def _takes_unchanged(self, image: InputImage) -> bool:
+        tensor = image.tensor
+        return (
+            tensor.shape == (1, *self._tensor.shape)
+            and tensor.dtype == self.dtype
+            and (image.scale if tensor.dtype.kind == "f" else 1) == self._plain_scale
+            and tensor.flags.c_contiguous
+            and tensor.flags.aligned
+        )
+
+    def _pixels_of(self, image: InputImage) -> ResizedImage:
+        tensor, size = image.tensor, (self.height, self.width)
+        planar = tensor.shape == (1, 3, *size)
+        if self.channels != 3 or not (planar or tensor.shape == (1, *size, 3)):
+            raise InputMismatch(
+                f"a tensor {tensor.shape} does not fit an input {(*size, self.channels)}"
+            )
+        pixels = tensor_to_pixels(tensor[0], planar=planar, scale=image.scale)
+        return ResizedImage(np.ascontiguousarray(pixels), image.geometry)
+
     def _plan(self, image: Image) -> tuple[tuple[ImagePlanes, Rectangle, Rectangle], Geometry]:
         """Returns the kernel's job for *image*, and where the result lies in its frame."""
+        if isinstance(image, InputImage):
+            image = self._pixels_of(image)
         if isinstance(image, ResizedImage):
             self.check(image.image)
             planes = ImagePlanes.of_pixels(image.image, self._colour)
@@ -274,6 +318,14 @@ def _normalisation(spec: InputTensor) -> dict[str, Any]:
         real = real / spec.quantisation.scale + spec.quantisation.zero_point
     limits = np.iinfo(dtype)
     return {"table": np.clip(np.round(real), limits.min, limits.max).astype(dtype)}
+
+
+def _plain_scale(spec: InputTensor) -> float | None:
+    """Returns the number that the input divides all pixels by, if it does nothing else to them."""
+    if not spec.dtype.startswith("float"):
+        return 1 if spec.dtype == "uint8" and spec.mean is None and spec.scale is None else None
+    scales = np.unique(spec.scale or 1)
+    return float(scales[0]) if len(scales) == 1 and not np.any(spec.mean or 0) else None
 
 
 def _as_yuv(rows: NDArray[np.uint8], colour: object) -> YuvImage:

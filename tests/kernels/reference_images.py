@@ -18,21 +18,12 @@ _MATRICES = {
 }
 
 
-def _resample(plane: np.ndarray, start: int, end: int, size: int, factor: int) -> np.ndarray:
-    """Resizes pixels *start* to *end* along the first axis, whose samples span *factor* pixels."""
-    centres = (start + (np.arange(size) + 0.5) * (end - start) / size) / factor
-    at = np.floor(centres) if size == end - start else centres - 0.5
-    at = np.clip(at, start // factor, (end - 1) // factor)
-    share = (at % 1)[:, None]
-    return plane[np.floor(at).astype(int)] * (1 - share) + plane[np.ceil(at).astype(int)] * share
-
-
 def resized_yuv(image: YuvImage, at: ResizedRegion) -> np.ndarray:
     """Returns the region's RGB values ``[height, width, 3]``, not rounded."""
     x1, y1, x2, y2 = at.region
     y, u, v = (
-        _resample(_resample(plane, y1, y2, at.height, factor).T, x1, x2, at.width, factor).T
-        for plane, factor in ((image.luma, 1), (image.u, 2), (image.v, 2))
+        cv2.resize(np.float32(plane.repeat(n, 0).repeat(n, 1)[y1:y2, x1:x2]), (at.width, at.height))
+        for plane, n in ((image.luma, 1), (image.u, 2), (image.v, 2))
     )
     u, v = u - 128, v - 128
     if image.colour_range != ColourRange.FULL:

@@ -15,10 +15,18 @@ from edgesdk.core import images
 from edgesdk.core.frames import ColourRange, ColourSpace
 from edgesdk.core.images import ImagePlanes, TensorFormat, tensor_to_pixels
 from edgesdk.core.yuv import YuvImage
+from edgesdk.errors import InputMismatch
 from edgesdk.inference import Quantisation
 from edgesdk.models.card import size_of
 from edgesdk.models.card_schema import InputTensor
-from edgesdk.models.preprocess import ImageEncoder, ResizedRegion, place, region_of
+from edgesdk.models.preprocess import (
+    Geometry,
+    ImageEncoder,
+    InputImage,
+    ResizedRegion,
+    place,
+    region_of,
+)
 from tests.kernels import reference_images as reference
 
 
@@ -180,6 +188,38 @@ def test_a_tensor_turns_back_into_its_pixels(planar: bool, vectors: bool) -> Non
         np.testing.assert_array_equal(tensor_to_pixels(values, planar=planar, scale=scale), pixels)
     for value, level in ((np.nan, 0), (-np.inf, 0), (-3, 0), (300, 255), (np.inf, 255)):
         assert (tensor_to_pixels(np.full(tensor.shape, float(value)), planar=planar) == level).all()
+
+
+@pytest.mark.parametrize("layout", ["NCHW", "NHWC"])
+@pytest.mark.parametrize(
+    ("keys", "unchanged"),
+    [
+        ({"scale": 255.0}, ("float32", 255)),
+        ({"mean": 0.0, "scale": (255.0,) * 3}, ("float32", 255)),
+        ({}, ("float32", 1)),
+        ({"dtype": "uint8"}, ("uint8", 1)),
+        ({"mean": 127.5, "scale": 255.0}, None),
+        ({"dtype": "int8"}, None),
+    ],
+)
+def test_a_clients_tensor_is_copied_only_if_the_model_takes_another_form(
+    layout: str, keys: dict[str, Any], unchanged: Any
+) -> None:
+    pixels = np.random.default_rng(1).integers(0, 256, (5, 7, 3), np.uint8)
+    forms = {"NHWC": pixels[None], "NCHW": pixels.transpose(2, 0, 1)[None].copy()}
+    spec = InputTensor(shape=forms[layout].shape, layout=layout, **keys)
+    encoder, geometry = ImageEncoder(spec, align="centre"), Geometry(7, 5, 0, 0, 1, 1)
+    for form, values in forms.items():
+        for dtype, scale in (("uint8", 1), ("float32", 1), ("float32", 255)):
+            image = InputImage((values / scale).astype(dtype), geometry, scale)
+            tensor, geometries = encoder.encode([image], 1)
+            assert (tensor is image.tensor) == (form == layout and (dtype, scale) == unchanged)
+            assert geometries == [geometry]
+            for got in (tensor[0], encoder.encode([image, image], 2)[0][1]):
+                np.testing.assert_allclose(got, reference.normalise(pixels, spec), atol=1e-6)
+            np.testing.assert_array_equal(encoder.shrink([image])[0].image, pixels)
+    with pytest.raises(InputMismatch, match=r"\(1, 4, 7, 3\)"):
+        encoder.encode([InputImage(pixels[None, 1:], geometry)], 1)
 
 
 def test_what_does_not_fit_is_refused_before_it_is_read() -> None:

@@ -5,14 +5,11 @@
 
 static struct axis axis_of(int32_t start, int32_t length, int32_t resized_length, bool halved)
 {
-    struct axis axis = {start, length, 0.0, 1.0 / ((double)resized_length / length),
-                        length != resized_length};
-    if (halved) {
-        axis.first = start / 2;
-        axis.count = (start + length + 1) / 2 - axis.first;
-        axis.origin = 0.5 * (start % 2);
-        axis.scale /= 2;
-    }
+    struct axis axis = {.length = length, .scale = 1.0 / ((double)resized_length / length)};
+    axis.shift = halved;
+    axis.first = start >> axis.shift;
+    axis.phase = start - (axis.first << axis.shift);
+    axis.count = ((axis.phase + length - 1) >> axis.shift) + 1;
     return axis;
 }
 
@@ -21,17 +18,19 @@ static int32_t clamp(int32_t value, int32_t low, int32_t high)
     return value < low ? low : value > high ? high : value;
 }
 
+/* Returns the sample that covers the region's pixel nearest to `pixel`. */
+static int32_t sample_of(const struct axis *axis, int32_t pixel)
+{
+    return (axis->phase + clamp(pixel, 0, axis->length - 1)) >> axis->shift;
+}
+
 static inline struct mix mix_at(const struct axis *axis, int32_t i)
 {
-    double centre = axis->origin + (i + 0.5) * axis->scale;
-    if (!axis->resized) {
-        return (struct mix){{(int32_t)centre, (int32_t)centre}, {WEIGHT_ONE, 0}};
-    }
-    float position = (float)(centre - 0.5);
+    float position = (float)((i + 0.5) * axis->scale - 0.5);
     int32_t before = position < 0 ? -1 : (int32_t)position;
     float share = position - (float)before;
     return (struct mix){
-        {clamp(before, 0, axis->count - 1), clamp(before + 1, 0, axis->count - 1)},
+        {sample_of(axis, before), sample_of(axis, share > 0 ? before + 1 : before)},
         {(int16_t)lrintf((1 - share) * WEIGHT_ONE), (int16_t)lrintf(share * WEIGHT_ONE)},
     };
 }
@@ -81,7 +80,7 @@ void edge_sampler_start(struct sampler *sampler, const edge_rectangle *from,
 {
     struct axis horizontal = axis_of(from->x, from->width, to->width, sampler->halved);
     sampler->vertical = axis_of(from->y, from->height, to->height, sampler->halved);
-    sampler->copies = !horizontal.resized && !sampler->vertical.resized && !sampler->halved &&
+    sampler->copies = from->width == to->width && from->height == to->height && !sampler->halved &&
                       (sampler->step == 1 || sampler->step == 3);
     sampler->held[0] = sampler->held[1] = -1;
     sampler->last = (struct mix){{-1, -1}, {0, 0}};
@@ -139,7 +138,7 @@ void edge_sampler_row(struct sampler *sampler, int32_t y)
     }
     sampler->last = mix;
     int16_t *const *upper = resampled_row(sampler, mix.at[0]);
-    int16_t *const *lower = mix.weights[1] == 0 ? upper : resampled_row(sampler, mix.at[1]);
+    int16_t *const *lower = resampled_row(sampler, mix.at[1]);
     for (int p = 0; p < sampler->plane_count; p++) {
         sampler->rows->blend(upper[p], lower[p], mix.weights[0], mix.weights[1], sampler->out[p],
                              width);

@@ -14,9 +14,11 @@
 
 /* Maps output positions to source samples along one axis. */
 struct axis {
-    int32_t first, count; /* the samples that may be read */
-    double origin, scale; /* output i is centred at first + origin + (i + 0.5) * scale */
-    bool resized;
+    int32_t length;       /* of the region, in pixels */
+    double scale;         /* pixels per output position */
+    int32_t first, count; /* the samples that cover the region */
+    int32_t shift;        /* 1 if a sample covers two pixels */
+    int32_t phase;        /* 1 if the region starts at the second of them */
 };
 
 /* Two neighbouring samples, counted from the axis's first, and their weights. */

@@ -65,8 +65,8 @@ typedef struct edge_image_job {
 
 /* Resizes a rectangle of each of `count` images into consecutive images of `out`, which is aligned
  * to its items. Interpolation is bilinear between pixel centres, in the fixed-point precision of
- * OpenCV's INTER_LINEAR. YUV planes are resized before they are converted; along an axis that is
- * not resized, chroma samples are repeated. Returns 0, or -EINVAL without writing anything. */
+ * OpenCV's INTER_LINEAR. YUV planes are resized before they are converted, as if each chroma sample
+ * were repeated for its four pixels. Returns 0, or -EINVAL without writing anything. */
 int edge_image_convert(const edge_image_job *jobs, uint32_t count, const edge_tensor_format *format,
                        void *out, void *scratch, size_t scratch_bytes);
 
