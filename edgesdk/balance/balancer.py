@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING
 
 from edgesdk.balance.admission import AdmissionControl
 from edgesdk.balance.context import BalancerContext
-from edgesdk.balance.interface import Action, FrameGroup, LocalScheduler, key_of
+from edgesdk.balance.interface import Action, FrameGroup, LocalScheduler, Reach, key_of
 from edgesdk.balance.ladder import Pressure
 from edgesdk.balance.membership import DigestBroadcast, Membership
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import (
+    ACCEPT,
     KEYS_IN_REPLY,
     KEYS_MAX,
     CancelOffer,
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
 
 _JUST_NOW_NS = 3 * SECOND
+_SHARED_NS = 2 * SECOND
+"""How long after a reservation for shared work this node's devices count as shared."""
 _STALL_NS = 20 * MS
 """A timer that fires this late indicates that this node stalled."""
 
@@ -74,9 +77,10 @@ class Balancer:
         self._placement = ModelPlacement(context, membership)
         self._local_execution = LocalExecution(context)
         self._admission = AdmissionControl(context, self._local_execution)
-        selector = PeerSelector(context, membership)
+        self._selector = selector = PeerSelector(context, membership)
         self._router = OffloadRouter(context, selector, self._local_execution)
         self._started = False
+        self._shared_ns = -_SHARED_NS
 
     def add_peer(self, number: int, *, site: int, now_ns: int, address: bytes = b"") -> None:
         """Records that node *number* is authenticated and reachable, possibly after an outage.
@@ -122,7 +126,30 @@ class Balancer:
         """
         self._start(now_ns)
         self._membership.require_model(key_of(group.model), now_ns)
+        local_only = not self._selector.has_holder(group.model, group.variant, group.reach)
+        if group.interactive or not local_only:
+            self._shared_ns = now_ns
         self._router.route(group, now_ns)
+        self._broadcast.demand_changed(now_ns)
+
+    def is_alone(self, model: int, variant: int, reach: Reach, now_ns: int) -> bool:
+        """Returns whether a group needs no routing: no peer can run it, and no shared work has
+        reserved time here recently. The arguments are as in :class:`FrameGroup`.
+
+        The caller may then queue it like a standalone node, and call :meth:`ended_alone`.
+        """
+        return now_ns - self._shared_ns >= _SHARED_NS and not self._selector.has_holder(
+            model, variant, reach
+        )
+
+    def ended_alone(self, model: int, items: int, served: bool, now_ns: int) -> None:
+        """Records a group that was not routed, so that peers learn of unmet demand."""
+        context = self._context
+        self._start(now_ns)
+        self._membership.require_model(key_of(model), now_ns)
+        context.demand.record(model, items, served, now_ns)
+        if served:
+            context.record_use(model, context.local.cost_ns(model, items), now_ns)
         self._broadcast.demand_changed(now_ns)
 
     def group_finished(self, group_id: int, now_ns: int, *, wire_ns: int | None) -> None:
@@ -153,6 +180,8 @@ class Balancer:
             return
         if isinstance(message, Offer):
             verdict, ends, cost, token, wait = self._admission.decide(sender, message, now_ns)
+            if verdict == ACCEPT:
+                self._shared_ns = now_ns
             digest = self._digest(now_ns, KEYS_IN_REPLY)
             reply = OfferReply(message.number, verdict, ends, cost, token, digest, wait)
             if digest.complete:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from edgesdk.balance.context import BalancerContext, DecayingRate
-from edgesdk.balance.interface import FrameGroup, RunLocally, key_of
+from edgesdk.balance.interface import FrameGroup, Reach, RunLocally, key_of
 from edgesdk.balance.membership import Membership
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.settings import SECOND, Settings
@@ -35,6 +35,7 @@ class LocalExecution:
         )
         """Keyed by executor number."""
         self.kept = 0
+        self._refused: tuple[FrameGroup, int] | None = None
 
     def try_with_headroom(
         self, group: FrameGroup, now_ns: int, *, local_only: bool = False
@@ -65,20 +66,35 @@ class LocalExecution:
         spare = max(headroom_ns, self.fairness.gap_ns(model, now_ns))
         if now_ns + cost > deadline - spare:
             return False
-        if spare:
-            ends = local.quote(model, items, release_ns=now_ns, deadline_ns=deadline, now_ns=now_ns)
-            if ends is None or ends > deadline - spare:
-                return False
+        if self._was_refused(group, now_ns, cost):
+            return False
         reservation = local.reserve(
             model, items, release_ns=now_ns, deadline_ns=deadline, now_ns=now_ns
         )
         if reservation is None:
+            self._refused = group, now_ns
+            return False
+        if reservation.ends_ns > deadline - spare:
+            local.cancel(reservation)
             return False
         self.kept += 1
         self._context.demand.record(model, items, True, now_ns)
         self._context.record_use(model, cost, now_ns)
         self._context.actions.append(RunLocally(group, reservation))
         return True
+
+    def _was_refused(self, group: FrameGroup, now_ns: int, cost_ns: int) -> bool:
+        """Returns whether the scheduler refused an easier group too recently for capacity to have
+        been freed since."""
+        if self._refused is None:
+            return False
+        easier, at_ns = self._refused
+        return (
+            now_ns - at_ns < min(cost_ns, self._context.settings.defer_ns) // 2
+            and easier.model == group.model
+            and easier.items <= group.items
+            and easier.deadline_ns >= group.deadline_ns
+        )
 
 
 class LocalReserve:
@@ -181,15 +197,19 @@ class PeerSelector:
 
     def is_local_only(self, group: FrameGroup) -> bool:
         """Returns whether no known peer is allowed or able to run *group*, at any deadline."""
-        if group.reach == "node":
-            return True
         if group.reach == "cluster" and not group.variant:
             return False
-        site = self._context.site if group.reach == "site" else None
-        return not any(
+        return not self.has_holder(group.model, group.variant, group.reach)
+
+    def has_holder(self, model: int, variant: int, reach: Reach) -> bool:
+        """Returns whether a watched peer within *reach* holds *model*, in *variant* unless 0."""
+        if reach == "node":
+            return False
+        site = self._context.site if reach == "site" else None
+        return any(
             (site is None or peer.site == site)
-            and not (group.variant and peer.missing_variants.get(group.model) == group.variant)
-            for peer in self._membership.holders(key_of(group.model))
+            and not (variant and peer.missing_variants.get(model) == variant)
+            for peer in self._membership.holders(key_of(model))
         )
 
     def choose(

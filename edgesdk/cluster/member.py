@@ -60,6 +60,7 @@ from edgesdk.cluster.status import (
 from edgesdk.cluster.transport import BOTH_ROLES, Handler, Peer, Transport
 from edgesdk.errors import MessageError
 from edgesdk.inference.host import helpers
+from edgesdk.runtime.request import Outcome
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
@@ -221,6 +222,8 @@ class Member:
             self._report_shutdown(request)
             return
         now = time.monotonic_ns()
+        if self._queue_alone(request, now):
+            return
         with self._lock:
             groups = self.batcher.add(request, now, idle=self.scheduler.idle(request.model))
             held = not any(request in group for group in groups)
@@ -231,6 +234,37 @@ class Member:
             self.offload_client.detach(request)
         if wake:
             self.transport.wake()
+
+    def _queue_alone(self, request: Request, now_ns: int) -> bool:
+        """Queues *request* as a standalone node would, if the cluster has no bearing on it.
+
+        That needs no reservation and no copy of the frame, so membership costs nothing until a
+        peer can help. Returns False if the request must be routed.
+        """
+        terms, key = request.terms, model_key(request.model.digest)
+        assert terms is not None
+        assert self.node is not None
+        model = self.scheduler.loaded(key)
+        if terms.queue is None or model is None:
+            return False
+        variant = self.scheduler.variant(key) if terms.exact else 0
+        with self._lock:
+            if not self.balancer.is_alone(key, variant, terms.reach, now_ns):
+                return False
+        done, items, counts = request.done, len(request.pictures), self.offload_client.counts
+
+        def ended(outcome: Outcome) -> None:
+            served = outcome.dropped is None
+            counts.kept += served
+            counts.dropped += not served
+            self._step(lambda balancer, now: balancer.ended_alone(key, items, served, now))
+            done(outcome)
+
+        request.done = ended
+        if self.node.executor_pool.submit_queued(request, model):
+            return True
+        request.done = done
+        return False
 
     def exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
         with self._lock:
@@ -371,8 +405,6 @@ class Member:
         }
 
     def _report_shutdown(self, request: Request) -> None:
-        from edgesdk.runtime.request import Outcome
-
         assert self.node is not None
         self.node.report([Outcome(request, dropped="shutdown")])
 

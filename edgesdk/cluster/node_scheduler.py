@@ -115,6 +115,11 @@ class NodeScheduler(LocalScheduler):
         found = self._models.get(model_key(model.digest))
         return None if found is None else found.executor
 
+    def loaded(self, key: int) -> Runnable | None:
+        """Returns the model of *key* if it is loaded on an accelerator."""
+        found = self._models.get(key)
+        return found.model if found is not None and found.number == _ACCELERATOR else None
+
     def idle(self, model: ModelRef) -> bool:
         executor = self.executor_of(model)
         where = self._accelerators() if executor is None else (executor,)

@@ -1,9 +1,8 @@
 """Runs the scheduler's batches on a node's devices. All inference happens here.
 
 Each batch goes to the device that will finish it first, based on measured costs. A device has one
-more thread than concurrent inferences (one for live cameras), so that one thread can prepare the
-next batch or decode the previous one while the others are in the session. Most of that work
-releases the GIL.
+lane, a thread, per concurrent inference. While requests are waiting, the host stage preprocesses
+the next ones and decodes the previous batch, so that the lane does little besides inference.
 """
 
 from __future__ import annotations
@@ -17,7 +16,10 @@ from typing import Any
 
 from edgesdk.core.sched import Batch, Scheduler, SchedulerFull
 from edgesdk.errors import UsageError
+from edgesdk.runtime.batch import InferredBatch
 from edgesdk.runtime.failover import ActiveBatch, BusyShare, DeviceState, Failover
+from edgesdk.runtime.host_stage import HostStage
+from edgesdk.runtime.job_table import JobTable
 from edgesdk.runtime.request import (
     Outcome,
     Request,
@@ -31,9 +33,8 @@ from edgesdk.runtime.scheduled_models import ScheduledModels
 
 log = logging.getLogger(__name__)
 
-# Two batches in flight: one in the session and one being prepared. More would only add queueing
-# delay.
-_LANES = 2
+# For shorter inferences, passing work between threads costs more time than it hides.
+_OVERLAP_NS = 500_000
 # The scheduler's limit on registered models.
 _MODELS = 64
 MAX_LANES = 8
@@ -48,8 +49,8 @@ class Executor:
 
     *device* is the executor's name. *report* is called from the executor's threads without locks
     held, and must not block. *lanes* is the number of threads, and so of batches in flight, per
-    device. With one lane, costs and reservations describe the device alone, which reservations for
-    peers require. *devices* is the maximum number of devices.
+    device. Reservations hold only with one lane. *devices* is the maximum number of devices.
+    *overlap* enables the :class:`~edgesdk.runtime.host_stage.HostStage`.
     """
 
     def __init__(
@@ -57,20 +58,18 @@ class Executor:
         device: str,
         report: Callable[[Sequence[Outcome]], None],
         *,
-        lanes: int = _LANES,
+        lanes: int = 1,
         devices: int = 1,
+        overlap: bool = False,
     ) -> None:
         self.device = device
-        self.executed = 0
-        self.received = 0
         self._report = report
         self._lanes = lanes
         self._most = min(MAX_LANES, lanes * devices)
         self._scheduler = Scheduler(devices=self._most, max_models=_MODELS)
         self._wake = threading.Condition()
-        self._requests: dict[int, tuple[Request, ...]] = {}
+        self._jobs = JobTable()
         self._busy = BusyShare()
-        self._next_job = 1
         self._stopping = False
         self._started = False
         self._failover = Failover(self._changed)
@@ -79,6 +78,18 @@ class Executor:
         self._active: dict[int, ActiveBatch] = {}
         self._serving: set[int] = set()  # lanes with a thread that is not hung
         self._threads: list[threading.Thread] = []
+        self._overlap = overlap
+        self._host = HostStage(f"host-{device}", self._wake, self._upcoming, self._deliver)
+
+    @property
+    def executed(self) -> int:
+        """Returns the number of requests that have run."""
+        return self._jobs.executed
+
+    @property
+    def received(self) -> int:
+        """Returns the number of peers' requests that have run."""
+        return self._jobs.received
 
     def add_app(self, weight: float, *, archive: bool = False) -> int:
         """Adds an application with its *weight* and returns its number. An *archive* application
@@ -156,7 +167,7 @@ class Executor:
         running, and the estimate would never recover.
         """
         with self._wake:
-            if model not in self._models or self._requests:
+            if model not in self._models or self._jobs:
                 return
             if self._models.cost_upper(model, min(items, model.max_batch)) > left_ns:
                 self._models.lower_costs(model)
@@ -188,21 +199,22 @@ class Executor:
             return
         now = time.monotonic_ns()
         request.submitted_ns = now
+        outcomes: list[Outcome] = []
         with self._wake:
-            job = self._new_job((request,))
-            try:
-                self._scheduler.submit(
-                    request.stream,
-                    job,
-                    items=len(request.pictures),
-                    deadline_ns=request.deadline_ns,
-                    now_ns=now,
-                )
-            except SchedulerFull:
-                del self._requests[job]
-                outcomes = [Outcome(request, dropped="queue")]
-            else:
-                outcomes = self._take_drops()
+            for parts in split_requests((request,), runnable_of(request).max_batch):
+                job = self._new_job(parts)
+                try:
+                    self._scheduler.submit(
+                        request.stream,
+                        job,
+                        items=len(parts[0].pictures),
+                        deadline_ns=max(0, request.deadline_ns - self._host.hidden_ns),
+                        now_ns=now,
+                    )
+                except SchedulerFull:
+                    outcomes += self._jobs.drop([(job, "queue")])
+            outcomes += self._take_drops()
+            self._look_ahead()
             self._wake.notify_all()  # all lanes: one may defer to another that finishes sooner
         if outcomes:
             self._report(outcomes)
@@ -216,6 +228,7 @@ class Executor:
         with self._wake:
             if self._stopping:
                 return None
+            deadline_ns = max(0, deadline_ns - self._host.hidden_ns)
             return self._reservations.quote(
                 model, items, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns
             )
@@ -232,6 +245,7 @@ class Executor:
         with self._wake:
             if self._stopping:
                 return None
+            deadline_ns = max(0, deadline_ns - self._host.hidden_ns)
             return self._reservations.make(
                 model, items, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns
             )
@@ -265,11 +279,12 @@ class Executor:
                 try:
                     self._scheduler.claim(reservation, job, now_ns=now)
                 except KeyError:
-                    del self._requests[job]
+                    self._jobs.take((job,))
                     if reservation is reserved.reservations[0]:
                         return False  # same release time, so the others have expired too
                     raise
             outcomes = self._take_drops()
+            self._look_ahead()
             self._wake.notify_all()
         if outcomes:
             self._report(outcomes)
@@ -299,9 +314,7 @@ class Executor:
     def backlog_ns(self, now_ns: int) -> int:
         """Returns the time to finish all running, queued and reserved work, by mean costs."""
         with self._wake:
-            work = self._reservations.work(now_ns)
-            for requests in self._requests.values():
-                work[runnable_of(requests[0]), sum(len(r.pictures) for r in requests)] += 1
+            work = self._reservations.work(now_ns) + self._jobs.work()
             total = sum(max(0, a.batch.ends_ns - now_ns) for a in self._active.values())
             for (model, items), times in work.items():
                 if model in self._models and items:
@@ -323,7 +336,7 @@ class Executor:
 
     def waiting(self) -> int:
         """Returns the number of queued jobs."""
-        return len(self._requests)
+        return len(self._jobs)
 
     def stop(self, timeout: float) -> bool:
         """Completes running batches and drops queued ones (``shutdown``). Returns False
@@ -338,24 +351,55 @@ class Executor:
         for thread in self._threads:
             if thread.is_alive():
                 thread.join(max(0.0, end - time.monotonic()))
+        delivered = self._host.close(max(0.0, end - time.monotonic()))
         with self._wake:
             self._report(self._take_drops())
-        return not any(thread.is_alive() for thread in self._threads)
+        return delivered and not any(thread.is_alive() for thread in self._threads)
 
     def _serve(self, lane: int) -> None:
         while (active := self._next(lane)) is not None:
-            requests = active.requests
-            wanted = [request for request in requests if not request.abandoned()]
-            settled = runnable_of(requests[0]).settled
-            outcomes, clean = self._failover.run(wanted, active.device) if wanted else ([], False)
-            # The duration of a reduced batch must not update the cost of the planned one.
-            left = [r for r in requests if r not in wanted]
-            clean = clean and settled and not left and all(o.error is None for o in outcomes)
-            outcomes += [Outcome(request, dropped="cancelled") for request in left]
-            if not self._end(lane, active, outcomes, clean=clean):
+            if not self._run(lane, active):
                 return  # the batch was abandoned, and another thread has this lane
-            # Release the frames now: this thread may wait a long time for its next batch.
-            del active, requests, wanted, left, outcomes
+            del active  # releases the frames: this thread may wait a long time for its next batch
+
+    def _run(self, lane: int, active: ActiveBatch) -> bool:
+        """Runs a batch and reports its outcomes. Returns False if it was abandoned as hung."""
+        requests = active.requests
+        self._host.wait_for(requests)
+        wanted = [request for request in requests if not request.abandoned()]
+        left = [Outcome(r, dropped="cancelled") for r in requests if r not in wanted]
+        settled = runnable_of(requests[0]).settled
+        ran, clean = self._failover.run(wanted, active.device) if wanted else ([], False)
+        # The duration of a reduced batch must not update the cost of the planned one.
+        clean = clean and settled and not left
+        if isinstance(ran, InferredBatch):
+            if self._jobs and self._overlaps(active):
+                took = ran.inferred_ns - ran.started_ns
+                if not self._end(lane, active, took, clean=clean):
+                    return False
+                self._deliver(left if self._host.decode(ran) else left + ran.outcomes())
+                return True
+            ran = ran.outcomes()
+        clean = clean and all(outcome.error is None for outcome in ran)
+        if not self._end(lane, active, ran[0].batch_ns if ran else 0, clean=clean):
+            return False
+        self._deliver(ran + left)
+        return True
+
+    def _overlaps(self, active: ActiveBatch) -> bool:
+        return self._overlap and active.expected_ns >= _OVERLAP_NS
+
+    def _look_ahead(self) -> None:
+        """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
+        busy = self._jobs and len(self._active) >= len(self._failover.devices)
+        if busy and any(map(self._overlaps, self._active.values())):
+            self._host.look_ahead()
+
+    def _upcoming(self) -> list[Request]:
+        """Returns the most urgent waiting requests: a batch per device, and one in case a newer
+        frame displaces another. Call it with the lock held."""
+        most = max((model.max_batch for model in self._models.numbers), default=1)
+        return self._jobs.most_urgent(most * len(self._failover.devices) + 1)
 
     def _next(self, lane: int) -> ActiveBatch | None:
         device = next(d for d in self._failover.devices.values() if lane in d.lanes)
@@ -367,10 +411,11 @@ class Executor:
                 answer = self._scheduler.next(lane, now)
                 outcomes = self._take_drops()
                 if isinstance(answer, Batch):
-                    requests = [r for job in answer.jobs for r in self._requests.pop(job)]
+                    requests = self._jobs.take(answer.jobs)
                     self._advance(now)
                     active = ActiveBatch(answer, requests, device, now)
                     self._active[lane] = active
+                    self._look_ahead()
                 elif not outcomes:
                     # An int is the time to poll again. None means that a submit will wake this
                     # thread.
@@ -385,13 +430,13 @@ class Executor:
         self,
         lane: int,
         active: ActiveBatch,
-        outcomes: list[Outcome],
+        took_ns: int,
         *,
         clean: bool = False,
         hung: bool = False,
     ) -> bool:
-        """Reports a batch's outcomes. Returns False if they were already reported."""
-        took = outcomes[0].batch_ns if outcomes else 0
+        """Frees the lane of a batch. Returns False if the batch has ended already; otherwise the
+        caller must deliver its outcomes."""
         with self._wake:
             if self._active.get(lane) is not active:
                 return False
@@ -400,15 +445,20 @@ class Executor:
             del self._active[lane]
             if not hung:
                 self._serving.add(lane)  # it may have been marked as hung just before returning
-            self._scheduler.done(active.batch.id, now, took_ns=took, ok=clean)
-            if clean:
+            self._scheduler.done(active.batch.id, now, took_ns=took_ns, ok=clean)
+            if clean and len(active.device.lanes) > 1:
                 self._models.align(runnable_of(active.requests[0]), lane, active.device)
-            outcomes = self._gathered(outcomes)
             self._wake.notify_all()
-        for request in active.requests:
-            request.pictures = ()  # they may hold a ring slot
-        self._report(outcomes)
         return True
+
+    def _deliver(self, outcomes: list[Outcome]) -> None:
+        if outcomes:
+            for outcome in outcomes:
+                assert outcome.request is not None
+                outcome.request.pictures = ()  # they may hold a ring slot
+            with self._wake:
+                outcomes = self._jobs.gather(outcomes)
+            self._report(outcomes)
 
     def _watch(self) -> None:
         """Abandons hung batches, so that another device can run them."""
@@ -426,7 +476,9 @@ class Executor:
                     self._start(f"retry-{active.device.name}", self._give_up, lane, active)
 
     def _give_up(self, lane: int, active: ActiveBatch) -> None:
-        self._end(lane, active, self._failover.hung(active), hung=True)
+        outcomes = self._failover.hung(active)
+        if self._end(lane, active, 0, hung=True):
+            self._deliver(outcomes)
         with self._wake:
             if active.device.lost is None:
                 self._start_lanes(active.device)
@@ -479,10 +531,7 @@ class Executor:
         if any(request.exact for request in requests):
             # Exact requests need the bytes that the first instance produces.
             self._models.keep_to_first(runnable_of(requests[0]))
-        job = self._next_job
-        self._next_job += 1
-        self._requests[job] = requests
-        return job
+        return self._jobs.add(requests)
 
     def _submit_alone(self, request: Request) -> None:
         digest, now = request.model.digest, time.monotonic_ns()
@@ -501,29 +550,4 @@ class Executor:
     def _take_drops(self) -> list[Outcome]:
         """Takes the requests that the scheduler dropped. Call it with the lock held."""
         drops = self._scheduler.drops()
-        if not drops:
-            return []
-        return self._gathered(
-            [
-                Outcome(request, dropped=reason)
-                for job, reason in drops
-                for request in self._requests.pop(job)
-            ]
-        )
-
-    def _gathered(self, outcomes: list[Outcome]) -> list[Outcome]:
-        """Merges the outcomes of split requests, and counts the completed requests."""
-        whole: list[Outcome] = []
-        for outcome in outcomes:
-            request = outcome.request
-            assert request is not None
-            ended: Outcome | None = outcome
-            if request.whole is not None:
-                gathering, first = request.whole
-                ended = gathering.add(outcome, first)
-            if ended is not None:
-                whole.append(ended)
-                if ended.dropped is None:
-                    self.executed += 1
-                    self.received += bool(request.origin)
-        return whole
+        return self._jobs.drop(drops) if drops else []

@@ -15,24 +15,13 @@ from dataclasses import InitVar, dataclass, replace
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import BackendError, Cancelled, DeviceLost, EdgeError, InputMismatch
-from edgesdk.log import ThrottledLogger
-from edgesdk.models.preprocess import ResizedImage
-from edgesdk.runtime.request import (
-    Outcome,
-    Request,
-    Runnable,
-    SerialBatch,
-    Times,
-    batch_sizes,
-    is_gone,
-    runnable_of,
-)
+from edgesdk.runtime.batch import InferredBatch, detach, infer_batch, run_batch
+from edgesdk.runtime.request import Outcome, Request, Runnable, batch_sizes, is_gone, runnable_of
 
 if TYPE_CHECKING:
     from edgesdk.core.sched import Batch
 
 log = logging.getLogger(__name__)
-_seldom = ThrottledLogger(log)
 
 # A device is considered faulty after this many consecutive batches fail on it but succeed on
 # another.
@@ -84,70 +73,12 @@ class ActiveBatch:
     requests: Sequence[Request]
     device: DeviceState
     now_ns: InitVar[int]
+    expected_ns: int = 0
     limit_ns: int = 0
 
     def __post_init__(self, now_ns: int) -> None:
-        self.limit_ns = now_ns + 8 * max(0, self.batch.ends_ns - now_ns) + _PATIENCE_NS
-
-
-def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
-    """Runs *requests* as one batch on *model*, an instance of their model.
-
-    If the batch fails, each request is retried alone, so that one bad frame does not fail the
-    others.
-    """
-    started = time.monotonic_ns()
-    try:
-        return _run_together(requests, model, started)
-    except Exception as error:
-        if is_gone(error):
-            return [Outcome(request, error=error) for request in requests]
-        if len(requests) > 1:
-            return [outcome for request in requests for outcome in run_batch([request], model)]
-        if isinstance(error, Cancelled):
-            return [Outcome(requests[0], dropped="shutdown")]
-        if not isinstance(error, EdgeError):
-            _seldom.warn("inference failed", error, started)
-        took = time.monotonic_ns() - started
-        times = Times(queue=started - requests[0].submitted_ns, infer=took)
-        return [Outcome(requests[0], error=error, times=times, batch_ns=took)]
-
-
-def _run_together(requests: Sequence[Request], model: Runnable, started: int) -> list[Outcome]:
-    execution = None if model is requests[0].model else model.execution()
-    counts = [len(request.pictures) for request in requests]
-    if len(requests) > 1:
-        for request in requests:  # copy for a possible retry, and free the ring's slots
-            request.pictures = model.shrink(request.pictures)
-    inputs, geometries = model.encode(
-        [p for request in requests for p in request.pictures],
-        exact=any(request.exact for request in requests),
-    )
-    if len(requests) == 1 and not isinstance(requests[0].pictures[0], ResizedImage):
-        # Dropping the pixels frees their slot in the ring.
-        requests[0].pictures = ()
-    encoded = time.monotonic_ns()
-    outputs = model.infer(inputs, max(request.submitted_ns for request in requests))
-    inferred = time.monotonic_ns()
-    decoded = {
-        options: model.decode(outputs, geometries, options)
-        for options in {request.options for request in requests}
-    }
-    ended = time.monotonic_ns()
-    outcomes = []
-    first, took = 0, ended - started
-    for request, count in zip(requests, counts, strict=True):
-        values = decoded[request.options][first : first + count]
-        first += count
-        share = count / sum(counts) if isinstance(inputs, SerialBatch) else 1
-        times = Times(
-            queue=started - request.submitted_ns + int((1 - share) * took),
-            prepare=int(share * (encoded - started)),
-            infer=int(share * (inferred - encoded)),
-            decode=int(share * (ended - inferred)),
-        )
-        outcomes.append(Outcome(request, values, times=times, execution=execution, batch_ns=took))
-    return outcomes
+        self.expected_ns = max(0, self.batch.ends_ns - now_ns)
+        self.limit_ns = now_ns + 8 * self.expected_ns + _PATIENCE_NS
 
 
 def _is_fault(error: BaseException | None) -> bool:
@@ -188,20 +119,28 @@ class Failover:
             found += [(device.lost is not None, each, lane) for lane in device.lanes]
         return {lane: each for _, each, lane in sorted(found)}
 
-    def run(self, requests: Sequence[Request], device: DeviceState) -> tuple[list[Outcome], bool]:
+    def run(
+        self, requests: Sequence[Request], device: DeviceState
+    ) -> tuple[InferredBatch | list[Outcome], bool]:
         """Runs *requests* as one batch on *device*, and retries failures on the next best device.
 
-        Returns the outcomes, and whether *device* completed the batch without a fault.
+        Returns the batch, or after a failure the final outcomes, and whether *device* completed
+        it without a fault.
         """
         model = runnable_of(requests[0])
         every = self._instances[model]
         if len(every) > 1:
-            for request in requests:  # copy for a possible retry, and free the ring's slots
-                request.pictures = model.shrink(request.pictures)
+            for request in requests:
+                detach(request, model)
+        outcomes: InferredBatch | list[Outcome]
         if device.lost is None:
-            outcomes = run_batch(requests, every.get(device.name, every[model.runs_on]))
+            outcomes = infer_batch(requests, every.get(device.name, every[model.runs_on]))
         else:  # this model has no other device
             outcomes = [Outcome(request, error=device.lost) for request in requests]
+        if isinstance(outcomes, InferredBatch):
+            device.executed += len(requests)
+            device.failures = 0
+            return outcomes, True
         device.executed += sum(outcome.values is not None for outcome in outcomes)
         failed = [outcome for outcome in outcomes if _is_fault(outcome.error)]
         if not failed:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -12,24 +11,21 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from edgesdk.balance.interface import Reach
 from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import Source
-from edgesdk.errors import AdmissionRefused, UsageError
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
 from edgesdk.records import Offload, Provenance
-from edgesdk.runtime.emulator import EmulatedDevice, StandInModel
-from edgesdk.runtime.executor import MAX_LANES, Executor
+from edgesdk.runtime.emulator import EmulatedDevice
+from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.ledger import Ledger
 from edgesdk.runtime.model_manager import ModelManager
 from edgesdk.runtime.model_session import KnownModel, LoadedModel, ModelLoader
-from edgesdk.runtime.node_spec import NodeSpec
-from edgesdk.runtime.pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, FrameHistory, Port
-from edgesdk.runtime.pipeline_stages import Stage, StageGraph
+from edgesdk.runtime.pipeline import FrameHistory, Port
+from edgesdk.runtime.pipeline_stages import Stage
 from edgesdk.runtime.preview import Previews
-from edgesdk.runtime.request import MAX_GROUP, Execution, Outcome, Request, Terms
+from edgesdk.runtime.request import Execution, Outcome, Request
 from edgesdk.runtime.results import FrameResult, decoder_of, provenance
 from edgesdk.runtime.score_heads import ScoreHeads
 from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner, execution_of
@@ -40,8 +36,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_CROPS_WAITING = 64
-NO_STREAM = -1
 Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
 
 
@@ -83,173 +77,6 @@ class ClusterMember(Protocol):
     def close(self) -> None:
         """Stops within 0.3 s. No more requests follow; those in flight may go unreported."""
         ...
-
-
-class ExecutorPool:
-    """Holds the executor of a node's devices, with its streams, models and applications.
-
-    *report* is passed to the executor. *operator_registry* is given if a cluster member routes live
-    inferences and custom operators. These then have terms instead of streams, and the executor has
-    one lane. Thread-safe, except that :meth:`connect` and its inverse must not run concurrently.
-    """
-
-    def __init__(
-        self,
-        report: Callable[[Sequence[Outcome]], None],
-        *,
-        operator_registry: OperatorRegistry | None = None,
-    ) -> None:
-        self.executors: Mapping[str, Executor] = {}
-        """By device name. One executor serves all devices; it is created with the first model."""
-        self._operator_registry = operator_registry
-        self._report = report
-        self._lock = threading.Lock()
-        self._started = False
-        self._apps: dict[str, tuple[int, float]] = {}  # number and weight
-
-    @property
-    def executor(self) -> Executor:
-        """Returns the executor, which exists once a model has been added."""
-        return next(iter(self.executors.values()))
-
-    def utilisation(self) -> float:
-        """Returns the utilisation over the last few seconds, from 0 to 1."""
-        return max((one.utilisation() for one in self.executors.values()), default=0.0)
-
-    def add_model(self, model: LoadedModel) -> int:
-        """Adds *model* to the scheduler; returns its number there."""
-        with self._lock:
-            if not self.executors:
-                alone = self._operator_registry is not None or isinstance(model, StandInModel)
-                # One lane more than concurrent inferences, for encoding and decoding.
-                lanes = 1 if alone else max(one.lanes for one in model.instances)
-                executor = Executor(model.runs_on, self._report, lanes=lanes, devices=MAX_LANES)
-                self.executors = {model.runs_on: executor}
-                if self._started:
-                    executor.start()
-        return self.executor.add_model(model)
-
-    def remove_model(self, model: LoadedModel, timeout: float) -> bool:
-        """Removes *model*, as :meth:`Executor.remove_model` does."""
-        return not self.executors or self.executor.remove_model(model, timeout)
-
-    def start(self) -> None:
-        """Starts the executor, now or as soon as there is one."""
-        with self._lock:
-            self._started = True
-            for executor in self.executors.values():
-                executor.start()
-
-    def connect(
-        self,
-        plan: ExecutionPlan,
-        graph: StageGraph,
-        models: Mapping[str, KnownModel],
-        spec: NodeSpec,
-    ) -> dict[int, Port]:
-        """Returns the ports of *graph* by stage index, with a scheduler stream for each.
-
-        *models* is keyed by card digest. Raises AdmissionRefused, naming the operator and the
-        required time, if this node cannot meet a deadline, and UsageError if a model must be local
-        but is not loaded. After an error, no streams remain.
-        """
-        lossless = spec.sources[graph.camera].lossless
-        camera = spec.cameras[graph.camera]
-        registry = None if lossless else self._operator_registry
-        ports: dict[int, Port] = {}
-        try:
-            for stage in graph.inferences:
-                model = models[stage.planned.card_digest or ""]
-                terms = _terms(plan, stage, camera.frames)
-                if isinstance(model, LoadedModel):
-                    self.add_model(model)
-                if registry is not None:
-                    port = Port(NO_STREAM, MAX_GROUP, model, stage.options, terms, terms.exact)
-                elif isinstance(model, LoadedModel):
-                    stream = self._add_stream(plan, stage, terms.app, model, camera.queue, lossless)
-                    group = min(MAX_GROUP, model.max_batch)
-                    port = Port(stream, group, model, stage.options, exact=terms.exact)
-                else:
-                    raise UsageError(
-                        f"camera {graph.camera} waits for each result (pace=fast), so it needs "
-                        f"model {model.card.name!r} on this node, which has no capacity for it"
-                    )
-                ports[stage.index] = port
-        except BaseException:
-            self.disconnect(ports)
-            raise
-        for stage in graph.stages.values() if registry is not None else ():
-            operator = registry and registry.find(stage.planned.id)
-            if operator is not None:
-                terms = _terms(plan, stage, camera.frames)
-                ports[stage.index] = Port(NO_STREAM, 1, operator, terms=terms, exact=terms.exact)
-        return ports
-
-    def disconnect(self, ports: Mapping[int, Port]) -> None:
-        """Removes the streams of *ports*; their queued requests are dropped (``shutdown``)."""
-        for port in ports.values():
-            if port.stream != NO_STREAM:
-                self.executor.remove_stream(port.stream)
-
-    def weigh(self, plan: ExecutionPlan) -> None:
-        """Applies the weights of the applications in *plan*, and removes all other applications."""
-        for app, (number, before) in list(self._apps.items()):
-            if app not in plan.applications:
-                # If one of its batches is running, it is removed on the next call.
-                with contextlib.suppress(UsageError):
-                    self.executor.remove_app(number)
-                    del self._apps[app]
-            elif before != _weight(plan, app):
-                self._apps[app] = number, _weight(plan, app)
-                self.executor.set_weight(number, _weight(plan, app))
-
-    def _add_stream(
-        self,
-        plan: ExecutionPlan,
-        stage: Stage,
-        app: str,
-        model: LoadedModel,
-        depth: int,
-        waits: bool,
-    ) -> int:
-        if app not in self._apps:
-            weight = _weight(plan, app)
-            self._apps[app] = self.executor.add_app(weight), weight
-        depth = max(depth, LOSSLESS_OPEN if waits else 1)
-        shortest = min(plan.applications[app].deadline_ns for app in stage.planned.applications)
-        try:
-            return self.executor.add_stream(
-                self._apps[app][0],
-                self.executor.add_model(model),
-                period_ns=0,
-                deadline_ns=NO_DEADLINE_NS if waits else shortest,
-                depth=depth * _CROPS_WAITING if stage.crops or stage.regions else depth,
-            )
-        except AdmissionRefused as error:
-            message = f"{stage.planned.location}: {stage.planned.name}: {error}"
-            raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
-
-
-def _weight(plan: ExecutionPlan, app: str) -> float:
-    """Scales the weight of *app* to the scheduler's range, 0.001 to 1000. Only ratios matter."""
-    heaviest = max(found.weight for found in plan.applications.values())
-    return max(0.001, 1000 * plan.applications[app].weight / heaviest)
-
-
-def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach) -> Terms:
-    """Returns the terms of *stage*. A merged operator is charged to the application with the
-    largest weight."""
-    apps = {name: plan.applications[name] for name in sorted(stage.planned.applications)}
-    payer = max(apps, key=lambda name: apps[name].weight)
-    return Terms(
-        camera=stage.planned.camera,
-        app=payer,
-        apps=stage.planned.applications,
-        weight=apps[payer].weight,
-        operator=stage.planned.id,
-        reach="node" if stage.on_backbone or stage.planned.is_private else reach,
-        exact=any(app.exact for app in apps.values()),
-    )
 
 
 class InferenceService:

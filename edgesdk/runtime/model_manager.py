@@ -21,7 +21,7 @@ from edgesdk.runtime.model_session import BATCHES, KnownModel, LoadedModel, Mode
 from edgesdk.runtime.request import MAX_GROUP, Execution
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.inference_service import ExecutorPool
+    from edgesdk.runtime.executor_pool import ExecutorPool
 
 Progress = Callable[[str, float | None], None]
 """Receives the current activity and its completed fraction (None if unknown)."""

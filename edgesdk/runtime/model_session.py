@@ -144,8 +144,9 @@ class LoadedModel(KnownModel):
 
     @property
     def lanes(self) -> int:
-        """Returns how many batches in flight keep its device busy."""
-        return self.parallel + 1
+        """Returns how many batches in flight keep its device busy. A single inference at a time is
+        supplied by the host stage; several need one more lane for preprocessing and decoding."""
+        return self.parallel + (self.parallel > 1)
 
     @property
     def pace_ns(self) -> int:

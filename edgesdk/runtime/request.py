@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.balance.interface import Reach
+from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import BackendError, OutOfMemory
 from edgesdk.graph.frames import FrameInfo
 
@@ -139,6 +140,15 @@ class SerialBatch(NamedTuple):
     each: Sequence[Any]
 
 
+class PreparedInputs(NamedTuple):
+    """Holds the inputs of a request that was preprocessed for *model* while it waited."""
+
+    model: Runnable
+    inputs: Any
+    geometries: Sequence[Any]
+    took_ns: int
+
+
 @dataclass(frozen=True, slots=True)
 class Times:
     """Holds the stage times of one request, in nanoseconds.
@@ -155,6 +165,21 @@ class Times:
     wire: int = 0
 
 
+@dataclass(eq=False, slots=True)
+class LocalQueue:
+    """Describes the scheduler stream of one operator on one camera.
+
+    *weight* is that of *app* in the scheduler's range, and *depth* is in requests. The stream of a
+    cluster member is opened on demand, because its model may be loaded and unloaded at any time.
+    """
+
+    app: str
+    weight: float
+    deadline_ns: int
+    depth: int
+    closed: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Terms:
     """Holds the routing terms of all requests of one operator on one live camera.
@@ -168,6 +193,8 @@ class Terms:
             only to peers with an equal session.
         interactive: The client waits for each response before its next request, so low latency
             matters more than just meeting the deadline.
+        queue: Where its requests wait while no peer can run them; None if they always need a
+            reservation.
     """
 
     camera: str
@@ -178,6 +205,7 @@ class Terms:
     reach: Reach = "cluster"
     exact: bool = False
     interactive: bool = False
+    queue: LocalQueue | None = field(default=None, compare=False)
 
 
 def _never() -> bool:
@@ -201,6 +229,8 @@ class Request:
         whole: The request of which this one is a part.
         abandoned: Returns True once the result is no longer needed. The request is then dropped
             (``cancelled``) instead of run.
+        looked_at: The host stage has tried to preprocess it.
+        prepared: Its inputs, if it was preprocessed while it waited.
     """
 
     stream: int
@@ -217,6 +247,8 @@ class Request:
     ended: bool = False
     whole: Any = None
     abandoned: Callable[[], bool] = _never
+    looked_at: bool = False
+    prepared: PreparedInputs | None = None
 
 
 def runnable_of(request: Request) -> Runnable:
@@ -319,10 +351,11 @@ class ImageRegion(NamedTuple):
     """Holds a model's input region: *box* (x1, y1, x2, y2 in pixels) of *image*, or the whole
     image.
 
-    *image* is uint8 ``[h, w, 3]`` in the channel order of *colour*, or ``[h, w]`` for GRAY.
+    *image* is uint8 ``[h, w, 3]`` in the channel order of *colour*, or ``[h, w]`` for GRAY. For a
+    YuvImage, *colour* is ignored.
     """
 
-    image: NDArray[np.uint8]
+    image: NDArray[np.uint8] | YuvImage
     colour: str
     box: tuple[float, float, float, float] | None = None
 

@@ -156,7 +156,7 @@ def _detached(view: FrameView, whole: bool, copy: bool) -> FrameView:
             image, box = part, None
     elif copy and not image.flags.owndata:
         image = np.array(image, order="C")
-    else:
+    elif not copy:
         return view
     image.flags.writeable = False
     return FrameView(image, view.colour, box)

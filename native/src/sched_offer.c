@@ -138,27 +138,49 @@ static void run_ahead(struct edge_sched *s, edge_ns now, uint32_t watched, edge_
     }
 }
 
-/* Whether, with the promise that is in its sequence already, all goes as well for the others. */
+/* Whether only reserved jobs are waiting, and more of them than can be run ahead cheaply. */
+static bool long_and_all_reserved(const struct edge_sched *s)
+{
+    uint64_t arrived = 0;
+    for (uint32_t i = 0; i < s->promises_used; i++)
+        arrived += s->promises[i].state == PROMISE_ARRIVED;
+    return arrived > PLAN_SHORT && arrived == s->stats.queued;
+}
+
+/* Whether the promise, which is in its sequence already, ends in time and makes no other job miss
+ * a deadline that it would otherwise meet. */
 static bool harms_nothing(struct edge_sched *s, uint32_t index, edge_ns now, edge_ns *ends)
 {
-    edge_ns release = s->promises[index].release;
+    /* The sequences already guarantee the deadlines of reserved jobs. Running ahead is quadratic,
+     * and would only find an earlier end. */
+    if (long_and_all_reserved(s)) {
+        *ends = edge_sched_plan_ends(s, index, now);
+        return true;
+    }
     uint32_t job = s->promises[index].job;
     struct edge_sched *copy = copy_of(s);
     *ends = NEVER;
+    if (s->promises[index].release <= now)
+        copy->promises[index].release = now;
+    run_ahead(copy, now, job, ends);
+    if (!copy->jobs[job].met)
+        return false;
+    bool missed = false;
+    for (uint32_t i = 0; i < s->jobs_used; i++) {
+        s->jobs[i].missed = copy->jobs[i].state != JOB_FREE && !copy->jobs[i].met;
+        missed |= s->jobs[i].missed;
+    }
+    if (!missed)
+        return true;
     /* Without it: its data never come, and it claims no place. */
+    copy = copy_of(s);
     edge_sched_plan_remove(copy, index);
     copy->promises[index].state = PROMISE_FREE;
     run_ahead(copy, now, NONE, ends);
     for (uint32_t i = 0; i < s->jobs_used; i++)
-        s->jobs[i].would = copy->jobs[i].met;
-    copy = copy_of(s);
-    if (release <= now)
-        copy->promises[index].release = now;
-    run_ahead(copy, now, job, ends);
-    for (uint32_t i = 0; i < s->jobs_used; i++)
-        if (s->jobs[i].would && !copy->jobs[i].met && i != job)
+        if (s->jobs[i].missed && copy->jobs[i].met)
             return false;
-    return copy->jobs[job].met;
+    return true;
 }
 
 static int offer(struct edge_sched *s, edge_sched_model model, uint32_t items, edge_ns release,

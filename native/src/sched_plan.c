@@ -30,12 +30,14 @@ edge_ns edge_sched_plan_latest(const struct edge_sched *s, uint32_t device, edge
     return latest;
 }
 
-/* Walks the sequence from the front. In a batch of several, the others cannot start before it is
- * known that a reservation's data did not come: the instant after its release. */
-static bool holds(const struct edge_sched *s, uint32_t device, edge_ns now)
+/* Walks the sequence from the front. Returns when the batch of `until` ends (the last one, for
+ * NONE), or NEVER if a batch up to there is late. In a batch of several, the others cannot start
+ * before it is known that a reservation's data did not come: the instant after its release. */
+static edge_ns walk(const struct edge_sched *s, uint32_t device, uint32_t until, edge_ns now)
 {
     edge_ns at = free_at(s, device, now);
-    for (uint32_t i = s->devices[device].first; i != NONE;) {
+    bool reached = false;
+    for (uint32_t i = s->devices[device].first; i != NONE && !reached;) {
         edge_ns release = 0, due = NEVER, cost = s->promises[i].cost;
         uint32_t next = s->promises[i].next;
         bool several = next != NONE && s->promises[next].joined;
@@ -48,15 +50,26 @@ static bool holds(const struct edge_sched *s, uint32_t device, edge_ns now)
                 if (p->deadline < due)
                     due = p->deadline;
             }
+            reached |= i == until;
             i = p->next;
         } while (i != NONE && s->promises[i].joined);
         if (due == NEVER)
             continue;
         at = add_ns(at > release ? at : release, cost);
         if (at > due)
-            return false;
+            return NEVER;
     }
-    return true;
+    return at;
+}
+
+static bool holds(const struct edge_sched *s, uint32_t device, edge_ns now)
+{
+    return walk(s, device, NONE, now) != NEVER;
+}
+
+edge_ns edge_sched_plan_ends(const struct edge_sched *s, uint32_t promise, edge_ns now)
+{
+    return walk(s, s->promises[promise].device, promise, now);
 }
 
 static void link_before(struct edge_sched *s, uint32_t device, uint32_t promise, uint32_t next)
@@ -133,8 +146,10 @@ static bool insert_alone(struct edge_sched *s, uint32_t device, uint32_t promise
     if (holds(s, device, now))
         return true;
     unlink(s, promise);
+    /* Another order helps only to fill a wait for data, and such waits are near the front. */
+    uint32_t tried = 0;
     for (uint32_t i = s->devices[device].first;; i = batch_end(s, i, &items)) {
-        if (i != place) {
+        if (i != place && (tried++ < PLAN_SHORT || i == NONE)) {
             link_before(s, device, promise, i);
             if (holds(s, device, now))
                 return true;

@@ -13,6 +13,7 @@
 #define NEVER UINT64_MAX
 #define TIME_MAX ((uint64_t)1 << 62)
 #define COST_MAX ((uint64_t)1 << 40) /* 18 minutes: squares of it fit in no product */
+#define PLAN_SHORT 32                /* reservations up to which quadratic searches are cheap */
 #define PATIENT_NS UINT64_C(60000000000)
 #define SCARCE 256 /* jobs: one lost among so many is what it costs to find that out again */
 #define ONE 65536  /* 1.0 in the fixed-point shares and debts */
@@ -29,8 +30,8 @@ struct job {
     uint32_t stream; /* NONE: of a reservation */
     uint32_t next;   /* in its stream's queue, the drops, or the free list */
     uint8_t state, items, reason;
-    bool promised;   /* its data came in time */
-    bool met, would; /* of a copy that ran ahead: ended in time; did so without the offer */
+    bool promised;    /* its data came in time */
+    bool met, missed; /* of a copy that ran ahead: ended in time; did not with the offer */
 };
 
 /* Jobs of a stream, oldest first; the stream sits in its heap while it has any. */
@@ -197,6 +198,7 @@ void edge_sched_start(struct edge_sched *s, uint32_t device, uint32_t job);
 /* sched_plan.c */
 edge_ns edge_sched_plan_latest(const struct edge_sched *s, uint32_t device, edge_ns now);
 uint32_t edge_sched_plan_insert(struct edge_sched *s, uint32_t promise, edge_ns now);
+edge_ns edge_sched_plan_ends(const struct edge_sched *s, uint32_t promise, edge_ns now);
 void edge_sched_plan_remove(struct edge_sched *s, uint32_t promise);
 bool edge_sched_plan_start(struct edge_sched *s, uint32_t device, edge_ns now, edge_ns before);
 void edge_sched_plan_drop_hopeless(struct edge_sched *s, edge_ns now);

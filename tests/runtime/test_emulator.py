@@ -17,7 +17,7 @@ from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.emulator import EmulatedDevice, StandInModel, service_ns
 from edgesdk.runtime.executor import Executor
-from edgesdk.runtime.inference_service import ExecutorPool
+from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.model_manager import ModelManager
 from edgesdk.runtime.model_session import LoadedModel, ModelLoader
 from edgesdk.runtime.request import ImageRegion

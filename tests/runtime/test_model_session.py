@@ -11,7 +11,7 @@ import pytest
 from edgesdk.errors import BackendUnavailable, ModelError
 from edgesdk.models import load_card
 from edgesdk.models.card_draft import write_draft
-from edgesdk.runtime.failover import run_batch
+from edgesdk.runtime.batch import run_batch
 from edgesdk.runtime.model_session import BenchmarkCache, ModelLoader
 from edgesdk.runtime.request import ImageRegion, Request
 from tests.models.conftest import build_onnx

@@ -6,6 +6,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -389,7 +390,7 @@ def test_cut_keeps_every_picture_once_and_in_order(most: int) -> None:
 
 
 def test_one_slow_inference_keeps_no_lane_of_a_device_from_work() -> None:
-    model, ended = model_of(2 * MS), threading.Semaphore(0)
+    model, ended = replace(model_of(2 * MS), parallel=2), threading.Semaphore(0)
     executor = Executor("CPU", lambda outcomes: [ended.release() for _ in outcomes], lanes=2)
     number = executor.add_model(model)
     stream = executor.add_stream(
@@ -408,7 +409,7 @@ def test_one_slow_inference_keeps_no_lane_of_a_device_from_work() -> None:
 
 
 def test_a_lane_is_corrected_where_a_larger_batch_was_measured_as_the_quicker_one() -> None:
-    model = model_of(2 * MS)
+    model = replace(model_of(2 * MS), parallel=2)
     executor = Executor("CPU", lambda outcomes: None, lanes=2)
     number, scheduler = executor.add_model(model), executor._scheduler
     stream = scheduler.add_stream(

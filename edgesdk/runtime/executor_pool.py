@@ -1,0 +1,236 @@
+"""Connects the stages of a node's pipelines to the executor of its devices."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from edgesdk.balance.interface import Reach
+from edgesdk.core.sched import SchedulerFull
+from edgesdk.errors import AdmissionRefused, UsageError
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.runtime.executor import MAX_LANES, Executor
+from edgesdk.runtime.model_session import KnownModel, LoadedModel
+from edgesdk.runtime.node_spec import NodeSpec
+from edgesdk.runtime.pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
+from edgesdk.runtime.pipeline_stages import Stage, StageGraph
+from edgesdk.runtime.request import MAX_GROUP, LocalQueue, Outcome, Request, Runnable, Terms
+from edgesdk.runtime.user_operators import OperatorRegistry
+
+_CROPS_WAITING = 64
+NO_STREAM = -1
+
+
+class ExecutorPool:
+    """Holds the executor of a node's devices, with its streams, models and applications.
+
+    *report* is passed to the executor. *operator_registry* is given if a cluster member routes live
+    inferences and custom operators. These then have terms instead of streams (see
+    :meth:`submit_queued`). Thread-safe, except that :meth:`connect` and its inverse must not run
+    concurrently.
+    """
+
+    def __init__(
+        self,
+        report: Callable[[Sequence[Outcome]], None],
+        *,
+        operator_registry: OperatorRegistry | None = None,
+    ) -> None:
+        self.executors: Mapping[str, Executor] = {}
+        """By device name. One executor serves all devices; it is created with the first model."""
+        self._operator_registry = operator_registry
+        self._report = report
+        self._lock = threading.Lock()
+        self._started = False
+        self._apps: dict[str, tuple[int, float]] = {}  # number and weight
+        self._open: dict[LocalQueue, tuple[int, Runnable]] = {}  # a member's streams
+        self._leaving: set[Runnable] = set()
+
+    @property
+    def executor(self) -> Executor:
+        """Returns the executor, which exists once a model has been added."""
+        return next(iter(self.executors.values()))
+
+    def utilisation(self) -> float:
+        """Returns the utilisation over the last few seconds, from 0 to 1."""
+        return max((one.utilisation() for one in self.executors.values()), default=0.0)
+
+    def add_model(self, model: LoadedModel) -> int:
+        """Adds *model* to the scheduler; returns its number there."""
+        with self._lock:
+            if not self.executors:
+                reserves = self._operator_registry is not None
+                lanes = 1 if reserves else max(one.lanes for one in model.instances)
+                executor = Executor(
+                    model.runs_on, self._report, lanes=lanes, devices=MAX_LANES, overlap=lanes == 1
+                )
+                self.executors = {model.runs_on: executor}
+                if self._started:
+                    executor.start()
+        return self.executor.add_model(model)
+
+    def remove_model(self, model: LoadedModel, timeout: float) -> bool:
+        """Removes *model*, as :meth:`Executor.remove_model` does."""
+        with self._lock:
+            self._leaving.add(model)
+            queues = [queue for queue, (_, used) in self._open.items() if used is model]
+        try:
+            for queue in queues:
+                self._close(queue)
+            return not self.executors or self.executor.remove_model(model, timeout)
+        finally:
+            self._leaving.discard(model)
+
+    def submit_queued(self, request: Request, model: Runnable) -> bool:
+        """Queues a member's *request* for the loaded *model* as on a standalone node: without a
+        reservation, and with the camera's queue length and the application's weight.
+
+        Returns False, without taking the request, if it has no queue here. Runs on the dispatcher.
+        """
+        queue = request.terms and request.terms.queue
+        with self._lock:
+            if queue is None or queue.closed or model in self._leaving:
+                return False
+            if queue not in self._open:
+                if model not in self.executor.models():
+                    return False
+                try:
+                    self._open[queue] = self._add_stream(queue, model), model
+                except (AdmissionRefused, SchedulerFull):
+                    return False
+            request.stream, request.model = self._open[queue]
+            self.executor.submit(request)
+        return True
+
+    def _close(self, queue: LocalQueue) -> None:
+        with self._lock:
+            opened = self._open.pop(queue, None)
+        if opened is not None:
+            self.executor.remove_stream(opened[0])
+
+    def start(self) -> None:
+        """Starts the executor, now or as soon as there is one."""
+        with self._lock:
+            self._started = True
+            for executor in self.executors.values():
+                executor.start()
+
+    def connect(
+        self,
+        plan: ExecutionPlan,
+        graph: StageGraph,
+        models: Mapping[str, KnownModel],
+        spec: NodeSpec,
+    ) -> dict[int, Port]:
+        """Returns the ports of *graph* by stage index, with a scheduler stream for each.
+
+        *models* is keyed by card digest. Raises AdmissionRefused, naming the operator and the
+        required time, if this node cannot meet a deadline, and UsageError if a model must be local
+        but is not loaded. After an error, no streams remain.
+        """
+        lossless = spec.sources[graph.camera].lossless
+        camera = spec.cameras[graph.camera]
+        registry = None if lossless else self._operator_registry
+        ports: dict[int, Port] = {}
+        try:
+            for stage in graph.inferences:
+                model = models[stage.planned.card_digest or ""]
+                terms = _terms(plan, stage, camera.frames)
+                if isinstance(model, LoadedModel):
+                    self.add_model(model)
+                queue = _queue(plan, stage, terms.app, camera.queue, lossless)
+                if registry is not None:
+                    terms = replace(terms, queue=queue)
+                    port = Port(NO_STREAM, MAX_GROUP, model, stage.options, terms, terms.exact)
+                elif isinstance(model, LoadedModel):
+                    try:
+                        stream = self._add_stream(queue, model)
+                    except AdmissionRefused as error:
+                        message = f"{stage.planned.location}: {stage.planned.name}: {error}"
+                        raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
+                    group = min(MAX_GROUP, model.max_batch)
+                    port = Port(stream, group, model, stage.options, exact=terms.exact)
+                else:
+                    raise UsageError(
+                        f"camera {graph.camera} waits for each result (pace=fast), so it needs "
+                        f"model {model.card.name!r} on this node, which has no capacity for it"
+                    )
+                ports[stage.index] = port
+        except BaseException:
+            self.disconnect(ports)
+            raise
+        for stage in graph.stages.values() if registry is not None else ():
+            operator = registry and registry.find(stage.planned.id)
+            if operator is not None:
+                terms = _terms(plan, stage, camera.frames)
+                ports[stage.index] = Port(NO_STREAM, 1, operator, terms=terms, exact=terms.exact)
+        return ports
+
+    def disconnect(self, ports: Mapping[int, Port]) -> None:
+        """Removes the streams of *ports*; their queued requests are dropped (``shutdown``)."""
+        for port in ports.values():
+            if port.stream != NO_STREAM:
+                self.executor.remove_stream(port.stream)
+            elif port.terms is not None and port.terms.queue is not None:
+                port.terms.queue.closed = True
+                self._close(port.terms.queue)
+
+    def weigh(self, plan: ExecutionPlan) -> None:
+        """Applies the weights of the applications in *plan*, and removes all other applications."""
+        with self._lock:
+            for app, (number, before) in list(self._apps.items()):
+                if app not in plan.applications:
+                    # If one of its batches is running, it is removed on the next call.
+                    with contextlib.suppress(UsageError):
+                        self.executor.remove_app(number)
+                        del self._apps[app]
+                elif before != _weight(plan, app):
+                    self._apps[app] = number, _weight(plan, app)
+                    self.executor.set_weight(number, _weight(plan, app))
+
+    def _add_stream(self, queue: LocalQueue, model: Runnable) -> int:
+        if queue.app not in self._apps:
+            self._apps[queue.app] = self.executor.add_app(queue.weight), queue.weight
+        return self.executor.add_stream(
+            self._apps[queue.app][0],
+            self.executor.add_model(model),
+            period_ns=0,
+            deadline_ns=queue.deadline_ns,
+            depth=queue.depth,
+        )
+
+
+def _queue(plan: ExecutionPlan, stage: Stage, app: str, depth: int, waits: bool) -> LocalQueue:
+    """Describes the stream of *stage*. If the camera *waits* for results, it has no deadline."""
+    depth = max(depth, LOSSLESS_OPEN if waits else 1)
+    shortest = min(plan.applications[name].deadline_ns for name in stage.planned.applications)
+    return LocalQueue(
+        app,
+        _weight(plan, app),
+        NO_DEADLINE_NS if waits else shortest,
+        depth * _CROPS_WAITING if stage.crops or stage.regions else depth,
+    )
+
+
+def _weight(plan: ExecutionPlan, app: str) -> float:
+    """Scales the weight of *app* to the scheduler's range, 0.001 to 1000. Only ratios matter."""
+    heaviest = max(found.weight for found in plan.applications.values())
+    return max(0.001, 1000 * plan.applications[app].weight / heaviest)
+
+
+def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach) -> Terms:
+    """Returns the terms of *stage*. A merged operator is charged to the application with the
+    largest weight."""
+    apps = {name: plan.applications[name] for name in sorted(stage.planned.applications)}
+    payer = max(apps, key=lambda name: apps[name].weight)
+    return Terms(
+        camera=stage.planned.camera,
+        app=payer,
+        apps=stage.planned.applications,
+        weight=apps[payer].weight,
+        operator=stage.planned.id,
+        reach="node" if stage.on_backbone or stage.planned.is_private else reach,
+        exact=any(app.exact for app in apps.values()),
+    )

@@ -1,0 +1,63 @@
+"""A member that no peer can help does the work of a standalone node, and no more."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from edgesdk.cluster.codec import ModelGroupCodec
+from edgesdk.cluster.member import Member
+from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.pki_authority import Authority
+from edgesdk.config import parse_config
+from edgesdk.core.sched import Scheduler
+from edgesdk.runtime import Node
+from tests.cluster.agents import APPLICATION
+from tests.waiting import wait_for
+
+CONFIG = """
+[node]
+threads = 1
+state = "state"
+cache = "cache"
+[cluster]
+bundle = "{bundle}"
+listen = "127.0.0.1:0"
+discovery = false
+[cameras.door]
+uri = "synthetic:?width=320&height=240&fps=50"
+[cameras.yard]
+uri = "synthetic:?width=320&height=240&fps=50"
+[apps.bright]
+app = "app.py:bright"
+[emulated]
+name = "slow"
+[emulated.models.cells]
+base = "40ms"
+"""
+
+
+def test_an_overloaded_member_without_peers_reserves_and_copies_nothing(
+    cards, tmp_path, monkeypatch
+):
+    calls = Counter()
+    for owner, name in ((Scheduler, "reserve"), (Scheduler, "quote"), (ModelGroupCodec, "detach")):
+
+        def counted(*args, name=name, real=getattr(owner, name), **keywords):  # noqa: B008
+            calls[name] += 1
+            return real(*args, **keywords)
+
+        monkeypatch.setattr(owner, name, counted)
+    bundle = Authority.create(tmp_path / "operator").add("mine").bundle
+    (tmp_path / "app.py").write_text(APPLICATION.format(deadline="20s", card=cards.cells, more=""))
+    config = parse_config(CONFIG.format(bundle=bundle), directory=tmp_path)
+    member = Member(config.cluster, Credentials.load(bundle))
+    with Node(config=config, member=member) as node:
+
+        def both_served_under_overload():
+            groups, streams = member.status().groups, node.snapshot().streams
+            return groups.dropped > 10 and all(stream.counts.ok > 3 for stream in streams)
+
+        wait_for(both_served_under_overload, "results of both cameras, and dropped frames")
+        assert member.status().groups.kept > 6
+        assert member.balancer._context.demand.missed_rates(member.started_ns), "peers would know"
+    assert not calls
