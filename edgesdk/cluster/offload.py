@@ -242,7 +242,9 @@ class OffloadClient:
         if found is not None:
             executor, reserved = found
             waits_ns = action.reservation.ends_ns - time.monotonic_ns()
-            if waits_ns > _SOON_NS + self._scheduler.cost_ns(asked.group.model, asked.group.items):
+            group = asked.group
+            in_ring = not group.interactive
+            if in_ring and waits_ns > _SOON_NS + self._scheduler.cost_ns(group.model, group.items):
                 self._detach_soon(asked)
             if executor.claim(asked.requests, reserved):
                 return

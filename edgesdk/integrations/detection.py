@@ -23,7 +23,7 @@ from edgesdk.snapshot import ClientView
 
 if TYPE_CHECKING:
     from edgesdk.models.card import ModelCard
-    from edgesdk.models.preprocess import ResizedImage
+    from edgesdk.models.preprocess import InputImage, ResizedImage
     from edgesdk.runtime import Node
     from edgesdk.values import Detections
 
@@ -130,7 +130,7 @@ class DetectionService:
     def detect(
         self,
         card: ModelCard,
-        picture: ImageRegion | ResizedImage,
+        picture: ImageRegion | ResizedImage | InputImage,
         *,
         client: str,
         deadline_ns: int,

@@ -25,14 +25,12 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import cv2
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.frigate_models import FrigateModels, InputForm, ReceivedModel
-from edgesdk.models.preprocess import Geometry, ResizedImage
+from edgesdk.models.preprocess import Geometry, InputImage
 
 if TYPE_CHECKING:
     from edgesdk.integrations.detection import Answer, DetectionService
@@ -280,7 +278,7 @@ class FrigateServer:
             self._refuse(at, client, "busy", why)
             return
         try:
-            image, form = _picture(header, frames, client)
+            image, form = _image(header, frames, client)
             card = self._card(client, form)
         except UsageError as error:
             self._refuse(at, client, "malformed" if len(self._models) else "no model", str(error))
@@ -292,7 +290,7 @@ class FrigateServer:
         heapq.heappush(self._deadlines, (deadline, number, at))
         self._service.detect(
             card,
-            ResizedImage(image, Geometry(form.width, form.height, 0.0, 0.0, 1.0, 1.0)),
+            image,
             client=client.name,
             deadline_ns=deadline,
             done=partial(self._done, at, number, form),
@@ -412,12 +410,12 @@ def _give_to_owner(file: Path) -> None:
         os.chown(file, folder.st_uid, folder.st_gid)
 
 
-def _picture(
+def _image(
     header: _Header, frames: Sequence[memoryview], client: _Client
-) -> tuple[NDArray[np.uint8], InputForm]:
-    """Returns a tensor's image ``[height, width, 3]`` and the client's input format.
+) -> tuple[InputImage, InputForm]:
+    """Returns a request's tensor, without copying it, and the client's input format.
 
-    Frigate's floats are bytes, optionally divided by 255, so the conversion back is exact.
+    Frigate's floats are bytes, optionally divided by 255, so a peer can be sent the bytes.
     """
     shape = header.shape
     if shape is None or header.dtype not in _DTYPES:
@@ -428,25 +426,16 @@ def _picture(
     came = len(frames[1]) if len(frames) > 1 else 0
     if shape[0] != 1 or 3 not in (shape[1], shape[3]) or came != dtype.itemsize * math.prod(shape):
         raise UsageError(f"Frigate sent {came} bytes for one image of shape {list(shape)}")
-    rows = np.frombuffer(frames[1], dtype).reshape(
-        (3 * height, width) if first else (height, 3 * width)
-    )
+    tensor = np.frombuffer(frames[1], np.uint8 if dtype.kind == "i" else dtype).reshape(shape)
     scale = 1
     if dtype.kind == "f":
-        rows = rows.astype(np.float32, copy=False)
         # A dark image does not reveal the range, so remember it. Every eighth row is enough.
-        client.bytes_as_floats = client.bytes_as_floats or float(rows[::8].max()) > 1.0
+        rows = tensor.reshape(3 * height, width)[::8]
+        client.bytes_as_floats = client.bytes_as_floats or float(rows.max()) > 1.0
         scale = 1 if client.bytes_as_floats else 255
-        # Rounds and saturates in one step, about 100 times as fast as numpy.
-        rows = cv2.convertScaleAbs(rows, alpha=scale)
-    pixels = rows.view(np.uint8)
-    if first:
-        picture = cv2.merge(list(pixels.reshape(3, height, width)))
-    else:
-        picture = pixels.reshape(height, width, 3)
     kind = "float32" if dtype.kind == "f" else "uint8"
     form = InputForm(header.model_type, height, width, first, kind, scale)
-    return np.asarray(picture, np.uint8), form
+    return InputImage(tensor, Geometry(width, height, 0.0, 0.0, 1.0, 1.0), scale), form
 
 
 def rows_of(answer: Answer, form: InputForm) -> bytes:

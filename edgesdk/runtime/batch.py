@@ -14,7 +14,7 @@ from typing import Any
 
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.log import ThrottledLogger
-from edgesdk.models.preprocess import ResizedImage
+from edgesdk.models.preprocess import InputImage, ResizedImage
 from edgesdk.runtime.request import (
     Outcome,
     PreparedInputs,
@@ -31,8 +31,13 @@ _seldom = ThrottledLogger(logging.getLogger(__name__))
 
 def detach(request: Request, model: Runnable) -> None:
     """Replaces the images of *request* by resized copies, which frees their ring slot and allows a
-    retry."""
-    request.pictures = model.shrink(request.pictures)
+    retry. A client's tensor needs no copy."""
+    if not _is_tensor(request):
+        request.pictures = model.shrink(request.pictures)
+
+
+def _is_tensor(request: Request) -> bool:
+    return bool(request.pictures) and isinstance(request.pictures[0], InputImage)
 
 
 def prepare(request: Request) -> None:
@@ -131,7 +136,7 @@ def _infer(requests: Sequence[Request], model: Runnable, started: int) -> Inferr
         _, inputs, geometries, ahead_ns = prepared
     else:
         inputs, geometries = model.encode(first.pictures, exact=first.exact)
-        if not isinstance(first.pictures[0], ResizedImage):
+        if not isinstance(first.pictures[0], ResizedImage | InputImage):
             first.pictures = ()  # frees their slot in the ring
     encoded = time.monotonic_ns()
     outputs = model.infer(inputs, max(request.submitted_ns for request in requests))

@@ -89,7 +89,7 @@ class ExecutorPool:
 
         Returns False, without taking the request, if it has no queue here. Runs on the dispatcher.
         """
-        queue = request.terms and request.terms.queue
+        queue = None if request.terms is None else request.terms.queue
         with self._lock:
             if queue is None or queue.closed or model in self._leaving:
                 return False

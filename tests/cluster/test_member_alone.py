@@ -10,6 +10,7 @@ from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.config import parse_config
 from edgesdk.core.sched import Scheduler
+from edgesdk.listen import free_port
 from edgesdk.runtime import Node
 from tests.cluster.agents import APPLICATION
 from tests.waiting import wait_for
@@ -21,7 +22,7 @@ state = "state"
 cache = "cache"
 [cluster]
 bundle = "{bundle}"
-listen = "127.0.0.1:0"
+listen = "127.0.0.1:{port}"
 discovery = false
 [cameras.door]
 uri = "synthetic:?width=320&height=240&fps=50"
@@ -49,13 +50,13 @@ def test_an_overloaded_member_without_peers_reserves_and_copies_nothing(
         monkeypatch.setattr(owner, name, counted)
     bundle = Authority.create(tmp_path / "operator").add("mine").bundle
     (tmp_path / "app.py").write_text(APPLICATION.format(deadline="20s", card=cards.cells, more=""))
-    config = parse_config(CONFIG.format(bundle=bundle), directory=tmp_path)
+    config = parse_config(CONFIG.format(bundle=bundle, port=free_port()), directory=tmp_path)
     member = Member(config.cluster, Credentials.load(bundle))
     with Node(config=config, member=member) as node:
 
         def both_served_under_overload():
-            groups, streams = member.status().groups, node.snapshot().streams
-            return groups.dropped > 10 and all(stream.counts.ok > 3 for stream in streams)
+            status = member.status()
+            return status.groups.dropped > 10 and all(stream.ok > 3 for stream in status.streams)
 
         wait_for(both_served_under_overload, "results of both cameras, and dropped frames")
         assert member.status().groups.kept > 6
