@@ -75,6 +75,52 @@ ROWS_TARGET static void resample(const struct taps *taps, const uint8_t *row, in
     resample_from((int32_t)i, taps, row, out);
 }
 
+ROWS_TARGET static inline __m256i times(__m256i values, int16_t factor)
+{
+    return _mm256_mulhi_epi16(values, _mm256_set1_epi16(factor));
+}
+
+/* Adds luma to the chroma terms of 32 pixels, and stores them as saturated bytes. */
+ROWS_TARGET static inline void store_sums(const __m256i luma[2], __m256i low, __m256i high,
+                                          void *out)
+{
+    low = _mm256_srai_epi16(_mm256_add_epi16(luma[0], low), 5);
+    high = _mm256_srai_epi16(_mm256_add_epi16(luma[1], high), 5);
+    _mm256_storeu_si256(out, _mm256_packus_epi16(low, high));
+}
+
+/* Multiplies 32 bytes by 256, in the order that packing undoes. */
+ROWS_TARGET static inline void widen_bytes(__m256i bytes, __m256i out[2])
+{
+    out[0] = _mm256_unpacklo_epi8(_mm256_setzero_si256(), bytes);
+    out[1] = _mm256_unpackhi_epi8(_mm256_setzero_si256(), bytes);
+}
+
+/* Compilers do not find the saturating pack for the plain loop. */
+ROWS_TARGET static void to_rgb_saturating(const struct matrix *matrix, const uint8_t *y,
+                                          const uint8_t *u, const uint8_t *v, uint8_t *red,
+                                          uint8_t *green, uint8_t *blue, size_t count)
+{
+    const struct matrix m = *matrix;
+    const __m256i centre = _mm256_set1_epi8(INT8_MIN);
+    size_t i = 0;
+    for (; i + 32 <= count; i += 32) {
+        __m256i luma[2], cb[2], cr[2], both[2];
+        widen_bytes(load(y + i), luma);
+        widen_bytes(_mm256_xor_si256(load(u + i), centre), cb);
+        widen_bytes(_mm256_xor_si256(load(v + i), centre), cr);
+        for (int k = 0; k < 2; k++) {
+            luma[k] = _mm256_mulhi_epu16(luma[k], _mm256_set1_epi16((int16_t)m.luma));
+            luma[k] = _mm256_add_epi16(luma[k], _mm256_set1_epi16(m.bias));
+            both[k] = _mm256_add_epi16(times(cb[k], m.green_u), times(cr[k], m.green_v));
+        }
+        store_sums(luma, times(cr[0], m.red_v), times(cr[1], m.red_v), red + i);
+        store_sums(luma, both[0], both[1], green + i);
+        store_sums(luma, times(cb[0], m.blue_u), times(cb[1], m.blue_u), blue + i);
+    }
+    to_rgb(matrix, y + i, u + i, v + i, red + i, green + i, blue + i, count - i);
+}
+
 /* 16 packed pixels fill three blocks of 16 bytes. These make the shuffles between a block and the
  * 16 values of a channel. */
 #define SIXTEEN(F, a, b)                                                                           \
@@ -136,6 +182,7 @@ ROWS_TARGET static void take_thirds_of_blocks(const uint8_t *row, uint8_t *out, 
 }
 
 const struct rows edge_rows_avx2 = {
-    "avx2", resample, blend, to_rgb, interleave_blocks, take_thirds_of_blocks, to_floats, to_bytes,
+    "avx2",    resample, blend, to_rgb_saturating, interleave_blocks, take_thirds_of_blocks,
+    to_floats, to_bytes,
 };
 #endif
