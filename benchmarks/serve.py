@@ -112,7 +112,9 @@ class Detector:
 def ask(model: Path, seconds: float, rate: float) -> None:
     """Asks *rate* times a second and skips what it is too late for, as Frigate does; 0: as often as
     it can. Prints (when, how long, how it ended) of each request."""
-    picture = np.full((1, 3, SIDE, SIDE), np.float32(204) / np.float32(255), np.float32)
+    picture = np.full((1, 3, SIDE, SIDE), 204, model.stem)  # the file is named after its type
+    if picture.dtype.kind == "f":
+        picture /= 255
     shape = {"shape": picture.shape, "dtype": picture.dtype.name, "model_type": "yologeneric"}
     header, tensor = json.dumps(shape).encode(), picture.tobytes()
     detector = Detector(model)
@@ -143,8 +145,8 @@ def answer() -> None:
         router.send_multipart([client, b"", said])
 
 
-def make_model(path: Path) -> None:
-    """Writes a YOLO that always finds a car in the middle, as sure as the picture is red."""
+def make_model(path: Path, dtype: str = "float32") -> None:
+    """Writes a YOLO that always finds a car in the middle, scored by the image's redness."""
     import onnx
     from onnx import TensorProto, helper
 
@@ -156,18 +158,20 @@ def make_model(path: Path) -> None:
         "from": np.array([0, 0]),
         "to": np.array([1, 1]),
         "axes": np.array([1, 2]),
-        "where": where,
+        "where": where / (255 if dtype == "uint8" else 1),
         "found": found,
     }
+    taken = helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
     graph = helper.make_graph(
         [
-            helper.make_node("Slice", ["images", "from", "to", "axes"], ["red"]),
+            helper.make_node("Slice", ["images", "from", "to", "axes"], ["plane"]),
+            helper.make_node("Cast", ["plane"], ["red"], to=TensorProto.FLOAT),
             helper.make_node("ReduceMean", ["red"], ["score"], keepdims=0),
             helper.make_node("Mul", ["where", "score"], ["scores"]),
             helper.make_node("Add", ["scores", "found"], ["output0"]),
         ],
         "yolo",
-        [helper.make_tensor_value_info("images", TensorProto.FLOAT, [1, 3, SIDE, SIDE])],
+        [helper.make_tensor_value_info("images", taken, [1, 3, SIDE, SIDE])],
         [helper.make_tensor_value_info("output0", TensorProto.FLOAT, list(found.shape))],
         [onnx.numpy_helper.from_array(value, name) for name, value in constants.items()],
     )
@@ -175,7 +179,7 @@ def make_model(path: Path) -> None:
     onnx.save(made, path)
 
 
-def card_name(model: Path, folder: Path) -> str:
+def card_name(model: Path, folder: Path, dtype: str) -> str:
     """Returns the name that edgesdk gives the model, for which its emulated accelerators state a
     time."""
     from edgesdk.integrations.frigate_models import FrigateModels, InputForm
@@ -183,7 +187,7 @@ def card_name(model: Path, folder: Path) -> str:
 
     models = FrigateModels(ModelRegistry(folder))
     models.keep(model.name, models.store(model.name, model.read_bytes()))
-    form = InputForm("yologeneric", SIDE, SIDE, True, "float32", 255)
+    form = InputForm("yologeneric", SIDE, SIDE, True, dtype, 1 if dtype == "uint8" else 255)
     return models.card(model.name, form).name
 
 
@@ -251,14 +255,22 @@ class Box:
 class Pool:
     """The boxes, the first of which is the recorder's; a context manager."""
 
-    def __init__(self, folder: Path, hosts: int, service_ms: float, *, own: bool = True) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        hosts: int,
+        service_ms: float,
+        *,
+        own: bool = True,
+        dtype: str = "float32",
+    ) -> None:
         from edgesdk.testing.lan import Lan
 
         self._folder = folder
         folder.mkdir()
-        self.model = folder / "yolo.onnx"
-        make_model(self.model)
-        self._card = card_name(self.model, folder / "cards")
+        self.model = folder / f"{dtype}.onnx"
+        make_model(self.model, dtype)
+        self._card = card_name(self.model, folder / "cards", dtype)
         self._stated = (
             f'[emulated]\nname = "npu"\n[emulated.models."{self._card}"]\nbase = "{service_ms}ms"\n'
         )
