@@ -55,7 +55,7 @@ def check_node(config: str | Path | Config) -> ConfigReport:
             errors.append(f"{key}: {' '.join(str(error).split())}")
 
     replace = msgspec.structs.replace
-    registry = ModelRegistry(cache_directory(config.node))
+    registry = ModelRegistry(cache_directory(config.node), announces=False)
     applications: dict[str, list[str]] = {}
     cards: dict[str, ModelCard] = {}
     for name, camera in config.cameras.items():

@@ -65,14 +65,28 @@ def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
         for marked, item in list(table.value.body):
             if marked is not None and item.trivia.comment == _OUR_LINE:
                 del table[marked]
+    theirs = tomlkit.parse(tomlkit.dumps(theirs))  # drops the placeholders of deleted keys
     ours = tomlkit.parse(f"{_OURS}\n")
     ours["schema"] = _FORMAT
     for name, entries in tables.items():
         if name not in theirs:
             ours[name] = entries
-        elif isinstance(theirs[name], dict):
-            for key in [key for key in entries if key not in theirs[name]]:
-                theirs[name][key] = tomlkit.item(entries[key]).comment(_OUR_LINE)
+        elif isinstance(theirs[name], tomlkit.items.Table):
+            _add_marked(theirs[name], entries)
     text = f"{tomlkit.dumps(ours)}\n{_YOURS}\n{tomlkit.dumps(theirs)}"
     # Only its owner may read it: it may hold the broker's password.
     write_atomically(file.resolve(), text.encode(), mode=0o600)
+
+
+def _add_marked(table: Any, entries: Mapping[str, Any]) -> None:
+    """Adds the *entries* that the user's *table* lacks, above the comments at its end, which
+    usually describe the next table."""
+    import tomlkit
+
+    body, trailing = table.value.body, []
+    while body and body[-1][0] is None:
+        trailing.append(body.pop())
+    for key, value in entries.items():
+        if key not in table:
+            table[key] = tomlkit.item(value).comment(_OUR_LINE)
+    body += reversed(trailing)

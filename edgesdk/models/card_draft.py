@@ -432,4 +432,4 @@ def _toml(value: Any) -> str:
         return f"{value:.6g}" if value % 1 else f"{value:.1f}"
     if isinstance(value, dict):
         return f"{{ {', '.join(f'{_key(k)} = {_toml(v)}' for k, v in value.items())} }}"
-    return tomlkit.item(value).as_string()
+    return str(tomlkit.item(value).as_string())

@@ -91,7 +91,9 @@ class ModelRegistry:
     An added card overrides a catalogue card of the same name.
     """
 
-    def __init__(self, cache_dir: Path | str | None = None) -> None:
+    def __init__(self, cache_dir: Path | str | None = None, *, announces: bool = True) -> None:
+        # Announcing which model a requirement resolves to leaves a mark in the cache.
+        self._announces = announces
         self.cache = Path(cache_dir) if cache_dir is not None else default_cache()
         self._models = self.cache / "models"
         self._index = self._models / "added.json"
@@ -200,6 +202,8 @@ class ModelRegistry:
         return found
 
     def _is_news(self, reference: str, news: str) -> bool:
+        if not self._announces:
+            return False
         told = (reference, news) in self._told
         self._told.add((reference, news))
         return not told and self._choices.is_news(reference, news)

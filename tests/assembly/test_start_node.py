@@ -168,3 +168,11 @@ def test_check_lists_every_error_and_writes_nothing(app, tmp_path: Path) -> None
     keys = [line.partition(":")[0] for line in str(refused.value).splitlines()]
     assert keys == ["cameras.door", "apps.ones", "apps.other", "cluster.bundle"]
     assert not {"state", "history", "out.jsonl"} & {path.name for path in tmp_path.iterdir()}
+
+
+def test_check_names_downloads_without_touching_the_cache(tmp_path: Path) -> None:
+    report = edgesdk.check_node(
+        settings(tmp_path, 'cache = "cache"\n[serve]\nhttp = "127.0.0.1:1"')
+    )
+    assert report.downloads == report.models != []
+    assert not list(tmp_path.iterdir())

@@ -23,7 +23,7 @@ def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:
     write_config(tmp_path, serve=ours)
     file = tmp_path / "node.toml"
     with file.open("a") as end:
-        end.write('[serve]\nhttp = "127.0.0.1:99"  # mine\n[web]\nlisten = "127.0.0.1:98"\n')
+        end.write('[serve]\nhttp = "127.0.0.1:99"  # mine\n# UI\n[web]\nlisten = "127.0.0.1:98"\n')
     for endpoint in ("tcp://127.0.0.1:1", "tcp://127.0.0.1:2"):
         write_config(tmp_path, serve=ours | {"frigate": [endpoint]})
         config = load_config(file)
@@ -31,6 +31,7 @@ def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:
         assert config.serve.frigate == (endpoint,)
         assert (config.serve.http, config.web.listen) == ("127.0.0.1:99", "127.0.0.1:98")
     assert "# mine" in file.read_text()
+    assert "# UI\n[web]" in file.read_text()
 
 
 def test_a_port_that_is_taken_costs_no_token_and_another_is_chosen_as_told(
