@@ -102,6 +102,18 @@ class VideoDecoder:
             return self._give_up("the decoder produced no frame")
         return frames
 
+    def drain(self) -> list[VideoFrame]:
+        """Returns the frames that the software decoder still holds, and resets it to start at any
+        keyframe."""
+        import av
+
+        try:
+            return self._software.decode(None)
+        except (av.error.InvalidDataError, av.error.EOFError):
+            return []
+        finally:
+            self._software.flush_buffers()
+
     def _give_up(self, why: str) -> list[VideoFrame]:
         """Switches to the next decoder and returns the frames of the replayed packets."""
         log.warning("%s cannot decode this stream: %s", self.name, why)

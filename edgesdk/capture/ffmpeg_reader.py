@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import os
-import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from edgesdk.capture.backlog import Backlog, HeldPacket
 from edgesdk.capture.clock import ArrivalClock
-from edgesdk.capture.decoder import VideoDecoder, interfaces_here
+from edgesdk.capture.decoder import SOFTWARE, VideoDecoder, interfaces_here
+from edgesdk.capture.ffmpeg_open import capture_error, listening, open_container
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
-from edgesdk.capture.login import RtspLogin
-from edgesdk.capture.picture import CameraRefusal, DecodedPicture, FrameConverter, Silent
+from edgesdk.capture.picture import DecodedPicture, FrameConverter, write_nothing
 from edgesdk.capture.recorder import Recorder
-from edgesdk.capture.rtsp_relay import open_public_rtsp
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
-from edgesdk.redaction import split_url
 
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
-    from av.container import InputContainer
     from av.video.stream import VideoStream
 
 __all__ = ["FFmpegReader"]
@@ -46,6 +41,8 @@ _RAISE_DAMAGE = ("hevc", "mjpeg")
 # A live source with only damaged frames is reconnected this long after its timeout.
 _DAMAGED_SECONDS = 5.0
 _INTRA = 1  # AV_PICTURE_TYPE_I
+# Codecs whose frames can be counted without decoding them.
+_DEFERRABLE = ("h264", "hevc", "mjpeg")
 
 
 class FFmpegReader:
@@ -59,7 +56,11 @@ class FFmpegReader:
     depend on it, up to the next keyframe. Damaged frames are counted and skipped.
 
     With *copy*, packets go to *recorder* without decoding. With *keys_only*, only keyframes are
-    returned.
+    returned. *qp* selects whether quantisation parameters are measured.
+
+    *defer* is asked at each keyframe whether only keyframes are likely to be needed. From then on
+    every frame is still yielded, but is decoded only by its ``load``. Loading any other frame
+    decodes the packets since the last keyframe and resumes full decoding.
 
     Raises:
         CaptureError: the source cannot be opened, has no video, cannot be decoded, exceeds
@@ -73,12 +74,25 @@ class FFmpegReader:
         *,
         copy: bool = False,
         keys_only: bool = False,
+        qp: bool = True,
+        defer: Callable[[], bool] = lambda: False,
     ) -> None:
         self.damaged = 0
         self.note: str | None = None
         self._source = source
         self._recorder = recorder
         self._copy = copy
+        self._qp, self._defer = qp, defer
+        self._clock = ArrivalClock()
+        self._frames = 0  # decoded or deferred
+        self._whole_at = time.monotonic()
+        self._size = 0, 0
+        # Packets minus frames since the last keyframe; None before the first.
+        self._lag: int | None = None
+        self._backlog: Backlog | None = None
+        # After catching up: frames still to be yielded, and the timestamp before which all were.
+        self._caught_up: list[VideoFrame] = []
+        self._resume_pts: int | None = None
         self._converter = FrameConverter()
         self._jpegs = JpegCheck(source.max_pixels)
         # When the damage started (monotonic seconds), or None while frames are intact.
@@ -94,7 +108,7 @@ class FFmpegReader:
         # After this long without a keyframe, either the stream has none or the decoder's errors are
         # harmless.
         self._patience = 2 * source.timeout
-        self._container = _open(source)
+        self._container = open_container(source)
         try:
             self._stream = self._choose_stream()
             self._note_stream()
@@ -106,7 +120,7 @@ class FFmpegReader:
             context = self._stream.codec_context
             context = context if keys_only else _strict_decoder(context)
             # A bound method would create a reference cycle that keeps all frames alive.
-            prepare = partial(_prepare, source, self._codec, recorder is not None)
+            prepare = partial(_prepare, source, self._codec, recorder is not None, qp)
             self._decoder = VideoDecoder(context, prepare, interfaces)
             if keys_only:
                 context.skip_frame = "NONKEY"
@@ -135,6 +149,7 @@ class FFmpegReader:
     def _note_stream(self) -> None:
         context = self._stream.codec_context
         self._codec = context.name
+        self._time_base = self._stream.time_base
         self._source.refuse_bomb(context.width, context.height)
         rate = self._source.fps or float(
             self._stream.average_rate or self._stream.guessed_rate or 0.0
@@ -156,7 +171,7 @@ class FFmpegReader:
         assert self._recorder is not None
         heard = time.monotonic()
         try:
-            for packet in self._packets():
+            for packet, _ in self._packets():
                 heard = time.monotonic()
                 if not packet.size:
                     continue
@@ -164,94 +179,168 @@ class FFmpegReader:
                 media_ns = _nanoseconds(packet.dts, packet.time_base)
                 where = packet.opaque
                 self._recorder.write(packet)
-                picture = DecodedPicture(*self._recorder.size, lambda slot, stride: None)
+                picture = DecodedPicture(*self._recorder.size, write_nothing)
                 picture.media_ns = None if self._arrives else media_ns
                 picture.frame_rate, picture.recorded = self._rate, where
                 yield picture
         except av.error.FFmpegError as error:
-            raise _named(self._source, error, heard) from None
+            raise capture_error(self._source, error, heard) from None
 
     def _decoded(self) -> Iterator[DecodedPicture]:
         import av
 
-        clock, live = ArrivalClock(), self._source.live
-        decoded = barren = 0
-        heard = whole = time.monotonic()
+        barren, heard = 0, time.monotonic()
+        first = self._source.kind is Kind.RTSP
         try:
-            for packet in self._packets():
-                now, heard = time.monotonic_ns(), time.monotonic()
-                if self._source.kind is Kind.RTSP and self._stamp is None and packet.pts is None:
+            for packet, lost in self._packets():
+                now = time.monotonic_ns()
+                heard = now / SECOND
+                if packet.pts is None and first and self._stamp is None:
                     packet.pts = 0  # FFmpeg's time origin, which it leaves unset
                 if self._arrives and packet.pts is not None:
-                    clock.arrived(_nanoseconds(packet.pts, packet.time_base) or 0, now)
-                frames = self._decode(packet)
-                self._cut += packet.is_discard
-                barren = 0 if frames else barren + 1
+                    self._clock.arrived(_nanoseconds(packet.pts, self._time_base) or 0, now)
+                if self._recorder is not None and packet.size:
+                    self._recorder.place(packet, self._stream)
+                before = self._frames
+                if packet.is_keyframe and self._backlog is None:
+                    yield from self._start_gop(now)
+                if self._backlog is not None and _can_hold(self._backlog, packet):
+                    yield from self._hold(self._backlog, packet, lost, now)
+                else:
+                    yield from self._decode_now(packet, lost, now)
+                barren = 0 if self._frames > before else barren + 1
                 if barren > GARBAGE_PACKETS:
                     raise CaptureError(
                         f"{self._source.redacted}: {barren} consecutive packets produced no "
                         f"frame; the stream is damaged or is not {self._codec}"
                     )
-                jpeg_qp = self._jpeg_qp(packet) if frames else -1
-                if self._recorder is not None and packet.size:
-                    self._recorder.write(packet)
-                for frame in frames:
-                    decoded += 1
-                    if (frame.pts, bool(frame.key_frame)) == self._broken:
-                        self._broken = None  # counted with its packet
-                        continue
-                    if not self._is_whole(frame):
-                        self.damaged += 1
-                        if live and time.monotonic() - whole > self._patience + _DAMAGED_SECONDS:
-                            raise CaptureError(
-                                f"{self._source.redacted}: only damaged frames for "
-                                f"{time.monotonic() - whole:.0f} s; check the network for packet "
-                                "loss"
-                            )
-                        continue
-                    whole = time.monotonic()
-                    picture = self._picture(frame, decoded - 1, jpeg_qp)
-                    if self._arrives:
-                        presented = self._presented(frame)
-                        picture.taken_ns = clock.taken(presented, now)
-                    yield picture
         except av.error.FFmpegError as error:
-            raise _named(self._source, error, heard) from None
-        if decoded == 0:
+            raise capture_error(self._source, error, heard) from None
+        if self._frames == 0:
             raise CaptureError(
                 f"{self._source.redacted}: no frame could be decoded; the stream is not "
                 f"{self._codec}, is damaged, or exceeds max_pixels={self._source.max_pixels}"
             )
-        self.note = self._missing(decoded)
+        self.note = self._missing(self._frames)
 
-    def _packets(self) -> Iterator[Packet[Any]]:
+    def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedPicture]:
+        if self._backlog is not None:
+            yield from self._pictures(self._catch_up(self._backlog, self._backlog.upcoming), now)
+        frames = self._decode(packet, lost)
+        self._cut += packet.is_discard
+        if self._lag is not None:
+            self._lag += 1 - len(frames)
+        jpeg_qp = self._jpeg_qp(packet) if frames else -1
+        if self._recorder is not None and packet.size:
+            self._recorder.write(packet)
+        yield from self._pictures(frames, now, jpeg_qp)
+
+    def _pictures(
+        self, frames: list[VideoFrame], now: int, jpeg_qp: int = -1
+    ) -> Iterator[DecodedPicture]:
+        """Yields the intact ones of *frames*, which came from a packet that arrived at *now*."""
+        for frame in frames:
+            if self._resume_pts is not None:
+                if frame.pts is not None and frame.pts < self._resume_pts:
+                    continue
+                self._resume_pts = None
+            self._frames += 1
+            picture = self._picture(frame, jpeg_qp)
+            if picture is not None:
+                yield self._timed(picture, frame.pts, now)
+
+    def _start_gop(self, now: int) -> Iterator[DecodedPicture]:
+        """Starts deferring at a keyframe, if that is wanted and the last GOP showed it to be safe:
+        one packet per frame, and no decoder delay beyond the stream's reordering."""
+        lag, self._lag = self._lag, 0
+        if lag is None or self._codec not in _DEFERRABLE or not self._defer():
+            return
+        depth: int = getattr(self._stream.codec_context, "reorder_depth", -1)
+        prompt = self._decoder.name == SOFTWARE and (self._source.live or self._source.threads == 1)
+        if prompt and lag <= depth and self._size != (0, 0):
+            yield from self._pictures(self._decoder.drain(), now)
+            self._backlog = Backlog(depth)
+
+    def _hold(
+        self, backlog: Backlog, packet: Packet[Any], lost: bool, now: int
+    ) -> Iterator[DecodedPicture]:
+        held = HeldPacket(packet, packet.pts, packet.is_keyframe, lost, None)
+        if self._recorder is not None:
+            held.packet, held.place = _copy(packet), packet.opaque
+            self._recorder.write(packet)
+        shown = backlog.add(held)
+        if shown is None:
+            return
+        self._frames += 1
+        self._whole_at = now / SECOND
+        picture = DecodedPicture(*self._size, write_nothing, key=shown.key, recorded=shown.place)
+        picture.load = partial(self._load, backlog, shown)
+        yield self._timed(picture, shown.pts, now)
+        if self._caught_up:
+            frames, self._caught_up = self._caught_up, []
+            yield from self._pictures(frames, now)
+
+    def _load(self, backlog: Backlog, held: HeldPacket) -> DecodedPicture | None:
+        """Decodes the deferred frame that was yielded last. Returns None if it is damaged."""
+        import av
+
+        try:
+            if held.key:
+                self._step = None  # the step from the last decoded packet is no loss
+                frames = self._decode(held.packet, held.lost) + self._decoder.drain()
+            else:
+                frames = self._catch_up(backlog, held)
+                self._caught_up = frames[1:]
+        except av.error.FFmpegError as error:
+            raise capture_error(self._source, error, time.monotonic()) from None
+        return self._picture(frames[0], self._jpeg_qp(held.packet)) if frames else None
+
+    def _catch_up(self, backlog: Backlog, first: HeldPacket | None) -> list[VideoFrame]:
+        """Resumes full decoding. Returns the frames that are displayed from *first* on."""
+        self._backlog = self._stamp = self._step = None
+        self._lag = 0
+        since = first.pts if first is not None and backlog.depth else None
+        frames = []
+        for held in backlog.packets():
+            for frame in self._decode(held.packet, held.lost):
+                if held is first if since is None else (frame.pts or 0) >= since:
+                    frames.append(frame)
+                else:
+                    self._is_whole(frame)  # its damage affects the frames that follow
+        self._resume_pts = since
+        return frames
+
+    def _packets(self) -> Iterator[tuple[Packet[Any], bool]]:
+        """Yields each packet, and whether data was lost before it."""
         import av
 
         packets = self._container.demux(self._stream)
         try:
+            if self._source.kind is not Kind.RTSP or self._source.transport == "tcp":
+                for packet in packets:
+                    yield packet, False
+                return
             while True:
-                with _listening(self._source.kind is Kind.RTSP) as log:
-                    packet = next(packets, None)
-                if packet is None:
+                with listening(True) as log:
+                    found = next(packets, None)
+                if found is None:
                     return
-                if any(line.startswith(_LOST) for *_, line in log):
-                    self._note_broken(packet)
-                yield packet
+                yield found, any(line.startswith(_LOST) for *_, line in log)
         except av.error.InvalidDataError:
             # The demuxer failed on a damaged file, but the frames buffered in the decoder are
             # valid.
             self.damaged += 1
             if self._source.live:
                 raise
-            yield av.Packet()
+            yield av.Packet(), False
 
-    def _decode(self, packet: Packet[Any]) -> list[VideoFrame]:
+    def _decode(self, packet: Packet[Any], lost: bool) -> list[VideoFrame]:
         import av
 
+        if lost:
+            self._note_broken(packet)
         if packet.is_corrupt:
             self._note_damage()
-        if self._recorder is not None and packet.size:
-            self._recorder.place(packet, self._stream)
         stamp = packet.dts if packet.dts is not None else packet.pts
         before, self._stamp = self._stamp, stamp
         step = None if stamp is None or before is None else stamp - before
@@ -260,7 +349,7 @@ class FFmpegReader:
             return []
         try:
             longer = self._by_index or bool(step and self._step and step > 1.5 * self._step)
-            with _listening(self._codec == "h264", errors_only=not longer) as log:
+            with listening(self._codec == "h264", errors_only=not longer) as log:
                 frames = self._decoder.decode(packet)
             if any(line.startswith((_MISSING, *_ERRORS)) for *_, line in log):
                 self._note_damage()
@@ -295,12 +384,39 @@ class FFmpegReader:
             self._damaged_since = None
         return self._damaged_since is None
 
-    def _picture(self, frame: VideoFrame, index: int, qp: int) -> DecodedPicture:
+    def _picture(self, frame: VideoFrame, qp: int) -> DecodedPicture | None:
+        """Wraps *frame*, or counts it and returns None if it is damaged."""
+        if (frame.pts, bool(frame.key_frame)) == self._broken:
+            self._broken = None  # counted with its packet
+            return None
+        if not self._is_whole(frame):
+            self.damaged += 1
+            waited = time.monotonic() - self._whole_at
+            if self._source.live and waited > self._patience + _DAMAGED_SECONDS:
+                raise CaptureError(
+                    f"{self._source.redacted}: only damaged frames for {waited:.0f} s; check the "
+                    "network for packet loss"
+                )
+            return None
+        self._whole_at = time.monotonic()
         self._source.refuse_bomb(frame.width, frame.height)
         picture = self._converter.picture(frame, aspect=self._pixel_aspect(), qp=qp)
-        picture.media_ns = self._media_ns(frame, index)
+        self._size = picture.width, picture.height
+        place = picture.recorded = frame.opaque
+        # Reprocessing reads the recording's flag, and must pick the same frames.
+        picture.key = bool(frame.key_frame if place is None else place.key)
+        return picture
+
+    def _timed(self, picture: DecodedPicture, pts: int | None, now: int) -> DecodedPicture:
+        """Sets the times of the newest frame."""
+        presented = _nanoseconds(pts, self._time_base)
         picture.frame_rate = self._rate
-        picture.recorded = frame.opaque
+        if self._arrives:
+            picture.taken_ns = self._clock.taken(presented, now)
+        elif presented is None or self._by_index:
+            picture.media_ns = round((self._frames - 1) * SECOND / (self._rate or 25.0))
+        else:
+            picture.media_ns = presented
         return picture
 
     def _pixel_aspect(self) -> float:
@@ -310,20 +426,8 @@ class FFmpegReader:
         context = self._stream.codec_context
         return float(self._stream.sample_aspect_ratio or context.sample_aspect_ratio or 1.0)
 
-    def _presented(self, frame: VideoFrame) -> int | None:
-        # PyAV 17 gives the last frames of a film no time base.
-        return _nanoseconds(frame.pts, frame.time_base or self._stream.time_base)
-
-    def _media_ns(self, frame: VideoFrame, index: int) -> int | None:
-        if self._arrives:
-            return None
-        presented = None if self._by_index else self._presented(frame)
-        if presented is not None:
-            return presented
-        return round(index * SECOND / (self._rate or 25.0))
-
     def _jpeg_qp(self, packet: Packet[Any]) -> int:
-        if self._codec != "mjpeg" or not packet.size:
+        if not self._qp or self._codec != "mjpeg" or not packet.size:
             return -1
         try:
             return read_header(memoryview(packet)).qp
@@ -345,21 +449,21 @@ class FFmpegReader:
         self._container.close()
 
 
-@contextlib.contextmanager
-def _listening(wanted: bool, *, errors_only: bool = False) -> Iterator[list[tuple[int, str, str]]]:
-    """Captures FFmpeg's log within the block, if *wanted*."""
+def _can_hold(backlog: Backlog, packet: Packet[Any]) -> bool:
+    """Returns whether *packet* is one displayed frame whose place in *backlog* is known."""
+    placed = not backlog.depth or packet.pts is not None
+    return bool(packet.size) and placed and not (packet.is_discard or backlog.is_full)
+
+
+def _copy(packet: Packet[Any]) -> Packet[Any]:
+    """Returns a copy of *packet*, whose timestamps the recorder is about to change."""
     import av
 
-    if not wanted:
-        yield []
-        return
-    av.logging.set_skip_repeated(False)
-    av.logging.set_level(av.logging.ERROR if errors_only else av.logging.DEBUG)
-    try:
-        with av.logging.Capture(local=False) as log:
-            yield log
-    finally:
-        av.logging.set_level(None)
+    copy: Packet[Any] = av.Packet(packet.size)
+    copy.update(bytes(packet))
+    copy.pts, copy.dts, copy.opaque = packet.pts, packet.dts, packet.opaque
+    copy.is_keyframe, copy.is_corrupt = packet.is_keyframe, packet.is_corrupt
+    return copy
 
 
 def _strict_decoder(context: VideoCodecContext) -> VideoCodecContext:
@@ -376,11 +480,11 @@ def _strict_decoder(context: VideoCodecContext) -> VideoCodecContext:
     return cast("VideoCodecContext", strict)
 
 
-def _prepare(source: Source, codec: str, recorded: bool, context: VideoCodecContext) -> None:
+def _prepare(source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext) -> None:
     """Sets a decoder of *source* up, before it is opened."""
     context.options = {
         "max_pixels": str(source.max_pixels),
-        "export_side_data": "venc_params",
+        "export_side_data": "venc_params" if qp else "0",
         "err_detect": "explode" if codec in _RAISE_DAMAGE else "0",
     }
     context.copy_opaque = recorded
@@ -396,168 +500,3 @@ def _nanoseconds(units: int | None, base: Any) -> int | None:
     return int(units * base.numerator * SECOND // base.denominator)
 
 
-# Skip frame rate probing, which would cost a second of frames on every reconnect; the rate is
-# reported or measured later. Also avoid buffering seven frames to guess the decoding order, because
-# they would arrive together and their capture times would be lost.
-_QUICK = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe": "0"}
-
-
-def _open(source: Source) -> InputContainer:
-    import av
-
-    if source.kind is Kind.RTSP and not source.private:
-        return open_public_rtsp(source, _open)
-    av.logging.set_level(None)
-    source.check()
-    options = {"max_pixels": str(source.max_pixels)}
-    form: str | None = None
-    # FFmpeg's RTSP tries once more after an interruption, which makes it up to twice as long.
-    limits: tuple[float | None, float | None] = (source.timeout, source.timeout)
-    if source.kind is Kind.FILE:
-        # A playlist may name other files and hosts; a video file may not.
-        options["protocol_whitelist"] = "file"
-        form = RAW_FORMATS.get(os.path.splitext(source.location)[1].lower())
-        limits = (None, None)
-    elif source.kind is Kind.RTSP:
-        options |= _QUICK | {
-            "rtsp_transport": source.transport,
-            "rtsp_flags": "prefer_tcp" if source.transport == "tcp" else "0",
-            "protocol_whitelist": "rtsp,rtsps,rtp,srtp,udp,tcp,tls,crypto",
-            # Lost sound is no damage.
-            "allowed_media_types": "video",
-        }
-    elif source.kind is Kind.HTTP:
-        options |= _QUICK | {
-            "protocol_whitelist": "http,https,tcp,tls,crypto",
-            "tls_verify": str(int(source.verify)),
-            # start HLS at the newest segment
-            "live_start_index": "-1",
-        }
-    else:
-        form = "v4l2"
-        if source.width and source.height:
-            options["video_size"] = f"{source.width}x{source.height}"
-        if source.fps:
-            options["framerate"] = f"{source.fps:g}"
-        if source.input_format:
-            options["input_format"] = source.input_format
-    # With its scheme: FFmpeg would take "12:30.mp4" for the protocol "12".
-    name = f"file:{source.location}" if source.kind is Kind.FILE else source.location
-    try:
-        while True:
-            began = time.monotonic()
-            # An RTSP camera's responses are available only from FFmpeg's log.
-            with _listening(source.kind is Kind.RTSP) as log:
-                try:
-                    container = av.open(name, format=form, options=options, timeout=limits)
-                except av.error.FFmpegError as error:
-                    lines = [line for *_, line in log]
-                    again = _login_again(source, name, lines)
-                    if again is None:
-                        raise _named(source, error, began, lines) from None
-                    name = again
-                    continue
-            return container
-    except (OSError, ValueError) as error:
-        raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
-
-
-_REDIRECTED = re.compile(r"Status 3\d\d: Redirecting to (\S+)")
-_CHALLENGE = re.compile(r"(?im)^www-authenticate:\s*(.*)$")
-# The challenges that FFmpeg supports. Of several Digest challenges it uses the last.
-_ANSWERED = re.compile(
-    r"(?i:digest) (?!.*algorithm=)|(?i:digest) .*algorithm=\"?MD5|(?i:basic) +realm="
-)
-
-
-def _redirected(log: Sequence[str]) -> str | None:
-    """Returns the redirect target, if the camera sent one."""
-    found = [match[1] for line in log if (match := _REDIRECTED.match(line))]
-    return found[-1] if found else None
-
-
-def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
-    """Returns an address at which rejected credentials may succeed, or None if they are wrong.
-
-    FFmpeg drops credentials on a redirect and does not support every authentication scheme.
-    """
-    refused = [found[1] for line in log if (found := _FAILED.match(line))]
-    if refused[-1:] not in (["401"], ["403"]) or "@" not in tried:
-        return None
-    home, moved = split_url(tried), split_url(_redirected(log) or tried)
-    if moved.hostname != home.hostname:
-        return None
-    if "@" not in moved.netloc:
-        login = home.netloc.rpartition("@")[0]
-        return moved._replace(netloc=f"{login}@{moved.netloc}").geturl()
-    asked = _CHALLENGE.findall("".join(line for line in log if line.startswith("CSeq:")))
-    if asked and refused[-1] == "403":  # credentials were sent
-        return None
-    digests = [one for one in asked if one.lower().startswith("digest")]
-    if len(asked) == 1 and _ANSWERED.match(asked[0]):
-        return None
-    basic = not digests or bool(_ANSWERED.match(digests[-1]))
-    return RtspLogin(tried, basic=basic, timeout=source.timeout).location
-
-
-_STATUS = {
-    "HTTPBadRequestError": 400,
-    "HTTPUnauthorizedError": 401,
-    "HTTPForbiddenError": 403,
-    "HTTPNotFoundError": 404,
-}
-_REFUSALS = {
-    400: "the camera rejected the URL as invalid (400)",
-    401: "wrong user name or password (401)",
-    403: "access is denied for this user (403)",
-    404: "there is no such stream (404)",
-    453: "the camera has reached its client or bandwidth limit (453)",
-    461: "the camera does not support transport over {transport} (461)",
-    503: "the camera is busy (503)",
-}
-_NO_LOGIN = "authentication is required (401); add a user name and password to the URL"
-_ELSEWHERE = (
-    "redirected to {}, which requires authentication (401); if that is the camera, use that "
-    "address in the URL"
-)
-_FAILED = re.compile(r"method \w+ failed: (\d+) \(?([^)\n]*)")
-_ADVICE = {
-    "ConnectionRefusedError": "the connection was refused; check the host and port",
-    "InvalidDataError": "the video is damaged or in a format that FFmpeg cannot read",
-    "EOFError": "the server ended the connection",
-}
-
-
-def _named(source: Source, error: Any, since: float, log: Sequence[str] = ()) -> CaptureError:
-    """Converts FFmpeg's error, whose text includes the URL and password, to an edgesdk error.
-
-    *log* holds FFmpeg's log of an RTSP camera's responses.
-    """
-    kind = type(error).__name__
-    silent = time.monotonic() - since
-    if kind == "ExitError":
-        return Silent(f"{source.redacted}: connected, but silent for {silent:.1f} s")
-    if source.kind is Kind.RTSP and kind == "InvalidDataError" and silent >= source.timeout:
-        # FFmpeg's own timeout, while it waited for the server's first words, ends as this too.
-        return Silent(f"{source.redacted}: no RTSP answer within {source.timeout:g} s")
-    refused = [found for line in log if (found := _FAILED.match(line))]
-    status = int(refused[-1][1]) if refused else _STATUS.get(kind, 0)
-    if status:
-        words = _REFUSALS.get(status) or f"the camera responded: {refused[-1][1]} {refused[-1][2]}"
-        if status == 401 and "@" not in source.redacted:
-            words = _NO_LOGIN
-        moved = _redirected(log) or source.location
-        if status == 401 and split_url(moved).hostname != split_url(source.location).hostname:
-            words = _ELSEWHERE.format(moved)
-        words = words.replace("{transport}", source.transport.upper())
-        return CameraRefusal(f"{source.redacted}: {source.conceal(words)}", status)
-    if any(line.startswith("Failed reading RTSP data") for line in log):
-        return CaptureError(
-            f"{source.redacted}: the server did not answer in RTSP and ended the connection"
-        )
-    if any(line.startswith("Failed to resolve hostname") for line in log):
-        return CaptureError(f"{source.redacted}: the host name is not known")
-    if getattr(error, "errno", 0) == errno.EIO and source.kind in (Kind.RTSP, Kind.HTTP):
-        kind = "EOFError"
-    said = _ADVICE.get(kind) or source.conceal(str(error.strerror or error))
-    return CaptureError(f"{source.redacted}: {said}")

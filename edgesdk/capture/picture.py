@@ -1,4 +1,4 @@
-"""Converts decoded frames to upright BGR directly in a ring slot.
+"""Converts decoded frames to upright BGR or I420 directly in a ring slot.
 
 PyAV converts only into its own buffers, which would cost an extra copy. This module therefore calls
 the libswscale that PyAV has loaded, using five functions whose interface has been stable for
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
@@ -33,7 +34,9 @@ __all__ = [
     "FrameConverter",
     "Reader",
     "Silent",
+    "luma_row_bytes",
     "row_bytes",
+    "write_nothing",
 ]
 
 
@@ -53,6 +56,8 @@ _RANGES = {1: ColourRange.LIMITED, 2: ColourRange.FULL}
 # ours -> SWS_CS_*
 _MATRICES = {ColourSpace.BT709: 1, ColourSpace.BT601: 5, ColourSpace.BT2020: 9}
 _BICUBIC = 4
+# Formats that lose no colour resolution as I420.
+_SUBSAMPLED = re.compile(r"yuvj?420p.*|nv12|nv21|p01\d.e")
 _ONE = 1 << 16
 _MILLISECOND = Fraction(1, 1000)
 
@@ -73,13 +78,21 @@ def row_bytes(width: int) -> int:
     return -(-width // 16) * 48
 
 
+def luma_row_bytes(width: int) -> int:
+    """Returns the stride of an I420 frame, at which its chroma rows too are multiples of 16."""
+    return -(-width // 32) * 32
+
+
+def write_nothing(slot: NDArray[np.uint8], stride: int) -> None:
+    """The ``write`` of a frame without pixels."""
+
+
 @dataclass(slots=True, eq=False)
 class DecodedPicture:
     """A decoded frame that has not been copied yet.
 
     ``write(slot, stride)`` converts it to BGR in one pass into *slot*, a one-dimensional uint8
-    array of ``height * stride + SPARE_BYTES``. Call it at most once, before requesting the next
-    frame.
+    array of ``height * stride + SPARE_BYTES``. Call it before requesting the next frame.
     """
 
     width: int
@@ -96,6 +109,14 @@ class DecodedPicture:
     qp: int = -1
     recorded: Any = None
     """The frame's location in the recording, or None if it is not recorded."""
+    key: bool = True
+    """Whether it is a keyframe. Every frame of a source without inter-frame coding is one."""
+    write_i420: Callable[[NDArray[np.uint8], int], None] | None = None
+    """Like ``write``, for ``height * 3 / 2`` rows of I420. None if that would lose detail."""
+    load: Callable[[], DecodedPicture | None] | None = None
+    """Set if the frame is not decoded yet. It returns the frame with its pixels and true size but
+    without times, or None if it is damaged. Call it at most once, before requesting the next frame.
+    """
 
 
 class Silent(CaptureError):
@@ -141,8 +162,7 @@ class FrameConverter:
 
     def __init__(self) -> None:
         self._scaler = _Scaler.load()
-        self._context: int | None = None
-        self._shape: tuple[Any, ...] = ()
+        self._contexts: dict[bool, tuple[tuple[Any, ...], int]] = {}  # for I420 and for BGR
         self._graph: Graph | None = None
         self._graph_key: tuple[Any, ...] = ()
 
@@ -158,10 +178,14 @@ class FrameConverter:
         if 1 / _ASPECT_MAX <= aspect <= _ASPECT_MAX and abs(aspect - 1) > _SQUARE:
             width = round(width * aspect / 2) * 2
         size = (height, width) if turn.startswith("transpose") else (width, height)
+        write = partial(self._write, frame, size, turn, space, full)
+        even = not (width | height | frame.width) & 1
+        planar = even and self._scaler is not None and _SUBSAMPLED.fullmatch(frame.format.name)
         return DecodedPicture(
             width=size[0],
             height=size[1],
-            write=partial(self._write, frame, size, turn, space, full),
+            write=write,
+            write_i420=partial(write, planar=True) if planar else None,
             colour_space=space,
             colour_range=full,
             qp=qp if qp >= 0 else told_qp,
@@ -176,6 +200,8 @@ class FrameConverter:
         full: ColourRange,
         slot: NDArray[np.uint8],
         stride: int,
+        *,
+        planar: bool = False,
     ) -> None:
         field = bool(frame.interlaced_frame) and frame.height >= 4
         if turn:
@@ -185,12 +211,15 @@ class FrameConverter:
             return
         rows = frame.height // 2 if field else frame.height
         shape = (frame.width, rows, frame.format.name, *size, space, full)
-        if shape != self._shape:
-            self._free()
-            self._context = self._scaler.context(*shape)
-            self._shape = shape
-        assert self._context is not None
-        self._scaler.scale(self._context, frame, rows, 2 if field else 1, size[1], slot, stride)
+        known = self._contexts.get(planar)
+        if known is None or known[0] != shape:
+            self._free(planar)
+            known = self._contexts[planar] = shape, self._scaler.context(*shape, planar=planar)
+        targets = [(slot.ctypes.data, stride)]
+        if planar:
+            u = targets[0][0] + size[1] * stride
+            targets += [(u, stride // 2), (u + size[1] * stride // 4, stride // 2)]
+        self._scaler.scale(known[1], frame, rows, 2 if field else 1, size[1], targets)
 
     def _turned(self, frame: VideoFrame, turn: str, field: bool) -> VideoFrame:
         """Applies FFmpeg's filters *turn*, such as ``transpose=clock``, to *frame*."""
@@ -216,14 +245,14 @@ class FrameConverter:
         self._graph.push(frame)
         return cast("VideoFrame", self._graph.pull())
 
-    def _free(self) -> None:
-        if self._scaler is not None and self._context is not None:
-            self._scaler.free(self._context)
-        self._context, self._shape = None, ()
+    def _free(self, planar: bool) -> None:
+        if self._scaler is not None and planar in self._contexts:
+            self._scaler.free(self._contexts.pop(planar)[1])
 
     def close(self) -> None:
         """Frees the conversion contexts. Idempotent."""
-        self._free()
+        for planar in list(self._contexts):
+            self._free(planar)
         self._graph, self._graph_key = None, ()
 
 
@@ -349,13 +378,19 @@ class _Scaler:
         to_height: int,
         space: ColourSpace,
         full: ColourRange,
+        *,
+        planar: bool,
     ) -> int:
-        source, target = self._format(name.encode()), self._format(b"bgr24")
+        # I420 keeps the matrix and the range. swscale would narrow the range of a "yuvj" format.
+        source = self._format((name.replace("yuvj", "yuv") if planar else name).encode())
+        target = self._format(b"yuv420p" if planar else b"bgr24")
         context: int | None = self._create(
             *(width, height, source, to_width, to_height, target), _BICUBIC, None, None, None
         )
         if not context:
-            raise CaptureError(f"cannot convert {width}x{height} {name} frames to BGR")
+            raise CaptureError(f"cannot convert {width}x{height} {name} frames")
+        if planar:
+            return context
         matrix = self._matrix(_MATRICES.get(space, 5))
         is_full = int(full is ColourRange.FULL)
         # RGB sources have no matrix; the call then fails, and there is nothing to set.
@@ -369,15 +404,16 @@ class _Scaler:
         rows: int,
         every: int,
         to_height: int,
-        slot: NDArray[np.uint8],
-        stride: int,
+        targets: list[tuple[int, int]],
     ) -> None:
-        """Converts *rows* rows of *frame*, one of *every*, into the *to_height* rows of *slot*."""
+        """Converts *rows* rows of *frame*, one of *every*, into *to_height* rows of the *targets*:
+        the address and stride of each plane."""
         planes = frame.planes
         source = self._Planes(*(plane.buffer_ptr for plane in planes))
         strides = self._Strides(*(plane.line_size * every for plane in planes))
-        target = self._Planes(slot.ctypes.data)
-        done = self._scale(context, source, strides, 0, rows, target, self._Strides(stride))
+        addresses, steps = zip(*targets, strict=True)
+        target = self._Planes(*addresses)
+        done = self._scale(context, source, strides, 0, rows, target, self._Strides(*steps))
         if done != to_height:
             raise CaptureError(f"converting a {frame.width}x{frame.height} frame failed ({done})")
 

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.recorder import FRAME_ROW, video_name
 from edgesdk.capture.source import Kind, Source
+from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import CaptureError
 
 if TYPE_CHECKING:
@@ -52,26 +53,31 @@ class RecordedFrames:
 
     def __init__(self, source: Source) -> None:
         self._rows = iter(read_selection(source))
+        self._keyframes = KeyframeClock()
 
     def identify(self, mono_ns: int) -> dict[str, Any]:
         """Returns the FrameInfo fields of the frame that was captured at *mono_ns*.
 
         Call it in the order of the selection. Frames that could not be decoded are skipped.
         """
-        return frame_of(next(row for row in self._rows if row["mono_ns"] == mono_ns))
+        frames = (frame_of(row, self._keyframes) for row in self._rows)
+        return next(frame for frame in frames if frame["capture_mono_ns"] == mono_ns)
 
 
-def frame_of(row: np.void) -> dict[str, Any]:
-    """Returns the FrameInfo fields stored in *row*."""
+def frame_of(row: np.void, keyframes: KeyframeClock | None = None) -> dict[str, Any]:
+    """Returns the FrameInfo fields stored in *row*. *keyframes* has seen the rows before it."""
+    mono_ns, incarnation = int(row["mono_ns"]), int(row["incarnation"])
+    interval_ns = keyframes.see(mono_ns, incarnation, key=bool(row["key"])) if keyframes else 0
     return {
         "sequence": int(row["sequence"]),
-        "incarnation": int(row["incarnation"]),
-        "capture_mono_ns": int(row["mono_ns"]),
+        "incarnation": incarnation,
+        "capture_mono_ns": mono_ns,
         "capture_utc_ns": int(row["utc_ns"]),
         "width": int(row["width"]),
         "height": int(row["height"]),
         "frame_rate": float(row["rate"]),
         "origin_ns": int(row["origin_ns"]),
+        "keyframe_interval_ns": interval_ns,
     }
 
 
@@ -112,7 +118,7 @@ class RecordingReader:
         )
         keys = all(row["key"] for row in wanted.values())
         try:
-            reader = FFmpegReader(file, keys_only=keys)
+            reader = FFmpegReader(file, keys_only=keys, qp=False)
         except CaptureError as error:
             self.damaged += len(wanted)
             self.note = str(error)
@@ -134,10 +140,9 @@ class RecordingReader:
 
 
 def _blank(row: np.void) -> DecodedPicture:
-    from edgesdk.capture.picture import DecodedPicture
+    from edgesdk.capture.picture import DecodedPicture, write_nothing
 
-    def write(slot: NDArray[np.uint8], stride: int) -> None:
-        pass
-
-    size = int(row["width"]), int(row["height"])
-    return DecodedPicture(*size, write, taken_ns=int(row["mono_ns"]))
+    width, height = int(row["width"]), int(row["height"])
+    picture = DecodedPicture(width, height, write_nothing, taken_ns=int(row["mono_ns"]))
+    picture.write_i420 = None if (width | height) & 1 else write_nothing
+    return picture

@@ -78,6 +78,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The decoder: CPU only, or a hardware decoder if one works (``auto``). Empty uses the
     ``[node]`` setting.
     """
+    qp: bool = False
+    """Whether a node measures the quantisation parameter of H.264 and MJPEG video."""
     width: int = 0
     height: int = 0
     frames: int = 0
@@ -322,6 +324,7 @@ _DECODER: dict[str, Reader] = {
     "max_pixels": _number(1, 1 << 30),
     "threads": _number(1, 4),
     "decode": _one_of("auto", "software"),
+    "qp": _switch,
 }
 _PACE = _one_of("real", "fast")
 _FILE_OPTIONS = {**_DECODER, "pace": _PACE, "loop": _switch, "fps": _rate}

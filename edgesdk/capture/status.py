@@ -7,6 +7,7 @@ from enum import Enum
 import msgspec
 
 from edgesdk import deprecated
+from edgesdk.capture.demand import Demand
 from edgesdk.capture.source import Source
 
 __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
@@ -34,7 +35,7 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     failed: bool = False
     """In the state `ended`: whether the source failed instead of reaching its end."""
     frames: int = 0
-    """Frames committed to the ring, across all restarts."""
+    """Frames captured across all restarts, including those that no application needed."""
     restarts: int = 0
     """The number of times that the worker was restarted after it died or was killed."""
     fps: float = 0.0
@@ -56,7 +57,9 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """Frames buffered in memory because the disk is not responding."""
     disk_error: str | None = None
     sequence: int = -1
-    """The sequence number of the newest frame in the ring, or -1 before the first."""
+    """The sequence number of the newest frame, or -1 before the first."""
+    published: int = 0
+    """The ring's own sequence number: the frames that were converted and committed to it."""
     origin_ns: int = 0
     """For a file or synthetic scene, the CLOCK_MONOTONIC time of its first frame, extrapolated from
     the newest frame. It shifts when the source waits or falls behind. 0 means unknown.
@@ -86,3 +89,11 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to record only, without decoding or a ring."""
     incarnations_before: int = 0
     """The offset that results add to the ring's epochs."""
+    demand: Demand | None = None
+    """The frames to publish in the private ring. None publishes all as BGR in :attr:`ring`."""
+    min_slots: int = 0
+    """The slots that the private ring has however large the frames are."""
+    sequence: int = 0
+    """The newest frame that the previous worker reported."""
+    origin_ns: int = 0
+    """The time origin of a file that the previous worker reported."""

@@ -7,8 +7,6 @@ import logging
 import os
 import random
 import selectors
-import signal
-import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -18,11 +16,13 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.clock import Backoff
+from edgesdk.capture.demand import Demand, Rate, private_ring
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.source import Kind, Source
-from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus, WorkerConfig
-from edgesdk.core.ring import unlink
+from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
+from edgesdk.capture.worker_process import WorkerProcess
+from edgesdk.core.ring import RingReader, unlink
 from edgesdk.errors import RingError, UsageError
 
 __all__ = ["CaptureSupervisor"]
@@ -30,6 +30,9 @@ __all__ = ["CaptureSupervisor"]
 log = logging.getLogger("edgesdk.capture")
 
 TICK = 0.1
+# The tick while all cameras have a worker, whose reports wake the supervisor anyway.
+IDLE_TICK = 1.0
+PUBLIC_RING_SECONDS = 2.0
 # A worker that sends no heartbeat for this long is stuck in a library with the GIL, and is killed.
 SILENT_WORKER = 8.0
 # If a file's worker dies this often without progress, the file has a frame that crashes the
@@ -38,16 +41,14 @@ FUTILE_DEATHS = 3
 STOP_SECONDS = 0.6
 # A camera may be offline for days, so a problem is logged when it starts and then at this interval.
 TELL_SECONDS = 60.0
-# A status line has about 300 bytes, but a worker compromised by malicious input may write anything.
-LINE_BYTES_MAX = 64 * 1024
-LAST_WORDS = 2048
 
 
 @dataclass(eq=False)
 class _Camera:
     """The supervisor's state of one camera.
 
-    Only the supervisor's thread modifies it, except for ``acknowledged``, which the reader sets.
+    Only the supervisor's thread modifies it, except for ``acknowledged``, ``demand`` and ``listener``,
+    which the reader sets. *sent* is the demand that the worker has.
     *base* is the ring's sequence number before this camera's first frame, or None until that frame.
     *before* is the status when the current worker started, because each worker counts from zero.
     *trouble* is the last logged problem, which is logged again at *tell_trouble_at*. *troubled* is
@@ -61,7 +62,7 @@ class _Camera:
     more: dict[str, Any]  # additional worker configuration
     watch: RingMonitor | None
     status: CameraStatus = CameraStatus()  # noqa: RUF009 - immutable
-    worker: _WorkerProcess | None = None
+    worker: WorkerProcess | None = None
     backoff: Backoff = field(default_factory=lambda: Backoff(random.random))
     start_at: float = 0.0
     before: CameraStatus = CameraStatus()  # noqa: RUF009
@@ -74,6 +75,10 @@ class _Camera:
     troubled: bool = False
     base: int | None = None
     acknowledged: int = 0
+    demand: Demand | None = None
+    sent: Demand | None = None
+    origin_ns: int = 0
+    listener: Callable[[], object] | None = None
 
     @property
     def ended(self) -> bool:
@@ -110,6 +115,7 @@ class CaptureSupervisor:
         self._selector.register(self._wake_read, selectors.EVENT_READ, None)
         self._orders: list[Callable[[], None]] = []
         self._tended_at = time.monotonic()
+        self._tick = TICK
         self._closing = False
         # Used only by the supervisor's thread: the kernel kills a child when the *thread* that
         # started it exits.
@@ -126,6 +132,8 @@ class CaptureSupervisor:
         record: str = "",
         incarnations_before: int = 0,
         copy: bool = False,
+        demand: Demand | None = None,
+        min_slots: int = 0,
     ) -> None:
         """Starts reading *source* into the ring *ring*, and returns immediately.
 
@@ -137,13 +145,18 @@ class CaptureSupervisor:
         have the same numbers as in the results, which add *incarnations_before* to the ring's
         epochs. With *copy*, the stream is recorded but not decoded, and there is no ring.
 
+        With a *demand*, only the frames that it selects are published, in a private ring (see
+        :meth:`reader_ring`). That ring has fewer than *slots* slots if the frames are large, but at
+        least *min_slots*.
+
         Raises:
             UsageError: a camera with this name already exists, or the supervisor is closed.
         """
         ring = source.location if source.kind is Kind.RING else ring
         more = {"record": record, "incarnations_before": incarnations_before, "copy": copy}
+        more["min_slots"] = min_slots
         watch = RingMonitor(ring, source.timeout) if source.kind is Kind.RING else None
-        camera = _Camera(name, source, ring, slots, more, watch)
+        camera = _Camera(name, source, ring, slots, more, watch, demand=None if watch else demand)
         with self._lock:
             if self._closing:
                 raise UsageError(f"camera {name!r}: the capture supervisor is closed")
@@ -159,8 +172,45 @@ class CaptureSupervisor:
         return self._get(name).status
 
     def ring_name(self, name: str) -> str:
-        """Returns the name of the camera's ring. Raises UsageError for an unknown camera."""
-        return self._get(name).ring
+        """Returns the name of the camera's ring, which carries every frame as BGR unless another
+        process writes it. Raises UsageError for an unknown camera.
+
+        For a camera with a demand, as a node's cameras are, the first call creates that ring, and
+        waits up to 2 s for it if the camera is streaming. Its sequence numbers start then.
+        """
+        camera = self._get(name)
+        if self._change_demand(camera, bgr=True):
+            until = time.monotonic() + PUBLIC_RING_SECONDS
+            while camera.status.state is CameraState.STREAMING and time.monotonic() < until:
+                with contextlib.suppress(RingError), RingReader(camera.ring):
+                    break
+                time.sleep(TICK / 10)
+        return camera.ring
+
+    def reader_ring(self, name: str) -> tuple[str, bool]:
+        """Returns the ring with the frames that the camera's demand selects, and whether it is a
+        private ring, whose frames are tagged. Raises UsageError for an unknown camera."""
+        camera = self._get(name)
+        return (camera.ring, False) if camera.demand is None else (private_ring(camera.ring), True)
+
+    def request(self, name: str, rates: tuple[Rate, ...] | None) -> None:
+        """Changes the rates of the camera's demand, if it has one. Never blocks."""
+        self._change_demand(self._get(name), rates=rates)
+
+    def listen(self, name: str, listener: Callable[[], object]) -> None:
+        """Calls *listener* whenever ``on_state`` is due for this camera, on the same terms."""
+        self._get(name).listener = listener
+
+    def _change_demand(self, camera: _Camera, **changes: Any) -> bool:
+        """Applies *changes* to the demand of *camera*, and returns whether it differs now."""
+        with self._lock:
+            before = camera.demand
+            after = before and msgspec.structs.replace(before, **changes)
+            if after == before:
+                return False
+            camera.demand = after
+        self._wake()
+        return True
 
     def acknowledge(self, name: str, sequence: int) -> None:
         """Confirms that the reader has taken all frames up to *sequence*.
@@ -242,7 +292,7 @@ class CaptureSupervisor:
 
     def _turn(self) -> None:
         try:
-            for key, _ in self._selector.select(TICK):
+            for key, _ in self._selector.select(self._tick):
                 if key.data is None:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, 4096)
@@ -260,7 +310,7 @@ class CaptureSupervisor:
 
     def _begin(self, camera: _Camera) -> None:
         if camera.watch is None:
-            _remove_orphan(camera.ring)
+            _remove_orphans(camera)
             self._start(camera)
 
     def _start(self, camera: _Camera) -> None:
@@ -268,8 +318,9 @@ class CaptureSupervisor:
         if source.decode == "auto" and camera.status.restarts:
             # A hardware decoder's driver may have crashed the worker.
             source = msgspec.structs.replace(source, decode="software")
+        camera.sent = camera.demand
         try:
-            worker = _WorkerProcess(
+            worker = WorkerProcess(
                 self._fork_server,
                 camera.name,
                 source,
@@ -277,6 +328,9 @@ class CaptureSupervisor:
                 camera.slots,
                 base=camera.base or 0,
                 resume=camera.base is not None,
+                demand=camera.sent,
+                sequence=max(0, camera.status.sequence),
+                origin_ns=0 if camera.base is None else camera.origin_ns,
                 **camera.more,
             )
         except OSError as error:
@@ -303,6 +357,7 @@ class CaptureSupervisor:
 
     def _take(self, camera: _Camera, said: CameraStatus) -> None:
         before = camera.status
+        camera.origin_ns = said.origin_ns or camera.origin_ns
         if said.frames and (camera.base is None or said.sequence < before.sequence):
             # These are the first frames, or the ring restarted its sequence numbers.
             camera.base = said.sequence - said.frames - before.frames
@@ -318,6 +373,7 @@ class CaptureSupervisor:
                 dropped_full=camera.before.dropped_full + said.dropped_full,
                 unrecorded=camera.before.unrecorded + said.unrecorded,
                 restarts=before.restarts,
+                published=said.published or before.published,
                 incarnation=said.incarnation or before.incarnation,
                 sequence=said.sequence if said.sequence > 0 else before.sequence,
             ),
@@ -328,7 +384,7 @@ class CaptureSupervisor:
             log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
         _tell_recording(camera, now)
 
-    def _bury(self, camera: _Camera, worker: _WorkerProcess) -> None:
+    def _bury(self, camera: _Camera, worker: WorkerProcess) -> None:
         """Handles a worker's exit, and restarts it unless its source has ended."""
         self._selector.unregister(worker.report)
         with contextlib.suppress(KeyError):
@@ -360,10 +416,10 @@ class CaptureSupervisor:
         self._set(camera, camera.changed(state=CameraState.RECONNECTING, reason=reason))
 
     def _tend(self) -> None:
-        """Runs periodic tasks: restarts, heartbeat checks and repeated acknowledgements."""
+        """Runs periodic tasks: restarts, heartbeat checks, and orders that are not sent yet."""
         now = time.monotonic()
         # Time during which the supervisor itself was stalled does not count as worker silence.
-        away = max(0.0, now - self._tended_at - 2 * TICK)
+        away = max(0.0, now - self._tended_at - self._tick - TICK)
         self._tended_at = now
         with self._lock:
             cameras = list(self._cameras.values())
@@ -381,6 +437,12 @@ class CaptureSupervisor:
                 worker.kill(f"the worker was silent for {SILENT_WORKER:g} s and was killed")
             elif camera.acknowledged > worker.acknowledged:
                 worker.order(b"ack %d\n" % camera.acknowledged)
+            demand = camera.demand
+            if worker is not None and demand is not camera.sent:
+                sent = worker.order(b"demand %b\n" % msgspec.json.encode(demand))
+                camera.sent = demand if sent else camera.sent
+        idle = all(one.worker is not None and not one.source.lossless for one in cameras)
+        self._tick = IDLE_TICK if idle else TICK
 
     def _set(self, camera: _Camera, status: CameraStatus) -> None:
         before, camera.status = camera.status, status
@@ -388,10 +450,11 @@ class CaptureSupervisor:
             return
         if (before.state, before.reason) != (status.state, status.reason):
             self._tell(camera, status)
-        if self._on_state is None:
-            return
         try:
-            self._on_state(camera.name, status)
+            if camera.listener is not None:
+                camera.listener()
+            if self._on_state is not None:
+                self._on_state(camera.name, status)
         except Exception:
             log.exception("camera %s: the state callback failed", camera.name)
 
@@ -424,7 +487,7 @@ class CaptureSupervisor:
             if lost > camera.unrecorded_told:
                 log.warning("camera %s: recording stopped; %d frames were lost", camera.name, lost)
             if camera.watch is None:
-                _remove_orphan(camera.ring)
+                _remove_orphans(camera)
 
 
 def _tell_recording(camera: _Camera, now: float) -> None:
@@ -447,109 +510,9 @@ def _what_matters(status: CameraStatus) -> tuple[object, ...]:
     )
 
 
-class _WorkerProcess:
-    """A worker process. ``order`` is thread-safe.
-
-    Raises:
-        OSError: the process cannot be started.
-    """
-
-    def __init__(
-        self, server: ForkServer, name: str, source: Source, ring: str, slots: int, **more: Any
-    ) -> None:
-        self._conceal = source.conceal
-        self._lock = threading.Lock()
-        self._pending = b""
-        self._last_words = b""
-        self._verdict: str | None = None
-        self.acknowledged = 0
-        self.heard_at = time.monotonic()
-        self._process = server.start(name, source.kind.value)
-        self._orders = self._process.stdin
-        self.report, self.words = self._process.stdout, self._process.stderr
-        for descriptor in (self._orders, self.report, self.words):
-            os.set_blocking(descriptor, False)
-        config = WorkerConfig(
-            name=name, source=source, ring=ring, slots=slots, parent=self._process.parent, **more
-        )
-        self.order(msgspec.json.encode(config) + b"\n")
-
-    def order(self, line: bytes) -> bool:
-        """Sends a command. Returns False if the pipe is full or the worker has exited."""
-        with self._lock:
-            try:
-                os.write(self._orders, line)
-            except OSError:
-                return False
-            if line.startswith(b"ack "):
-                self.acknowledged = max(self.acknowledged, int(line[4:]))
-        return True
-
-    def hear_report(self) -> tuple[list[CameraStatus], bool]:
-        """Returns the received status reports, and whether the worker is still alive."""
-        try:
-            chunk = os.read(self.report, LINE_BYTES_MAX)
-        except BlockingIOError:
-            return [], True
-        if not chunk:
-            return [], False
-        self.heard_at = time.monotonic()
-        *lines, self._pending = (self._pending + chunk).split(b"\n")
-        try:
-            if len(self._pending) > LINE_BYTES_MAX:
-                raise msgspec.DecodeError("a status line is too long")
-            return [msgspec.json.decode(line, type=CameraStatus) for line in lines], True
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            self.kill("the worker sent an invalid status and was killed")
-            return [], True
-
-    def hear_words(self) -> bool:
-        """Reads the worker's standard error and keeps its tail. Returns False at end of file."""
-        try:
-            chunk = os.read(self.words, 65536)
-        except BlockingIOError:
-            return True
-        self._last_words = (self._last_words + chunk)[-LAST_WORDS:]
-        return bool(chunk)
-
-    def kill(self, why: str) -> None:
-        self._verdict = self._verdict or why
-        self._process.kill()
-
-    def bury(self) -> str:
-        """Reaps the process and returns a description of why it exited."""
-        self.hear_words()
-        try:
-            code = self._process.wait(0.5)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            code = self._process.wait()
-        self._close()
-        return self._verdict or self._cause(code)
-
-    def _cause(self, code: int) -> str:
-        if code < 0:
-            with contextlib.suppress(ValueError):
-                return f"the worker was killed by {signal.Signals(-code).name}"
-        lines = self._conceal(self._last_words.decode(errors="replace")).strip().splitlines()
-        return f"the worker exited with code {code}" + (f" ({lines[-1][:200]})" if lines else "")
-
-    def end(self, deadline: float) -> None:
-        """Waits until *deadline* (monotonic) for a stopping worker to exit, then kills it."""
-        try:
-            self._process.wait(max(0.0, deadline - time.monotonic()))
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._close()
-
-    def _close(self) -> None:
-        with self._lock:
-            self._orders = -1
-            self._process.close()
-
-
-def _remove_orphan(ring: str) -> None:
-    """Removes the ring if it exists and its writer is dead."""
-    with contextlib.suppress(RingError):
-        unlink(ring)
+def _remove_orphans(camera: _Camera) -> None:
+    """Removes the camera's rings if they exist and their writer is dead."""
+    rings = [camera.ring] if camera.demand is None else [camera.ring, private_ring(camera.ring)]
+    for ring in rings:
+        with contextlib.suppress(RingError):
+            unlink(ring)

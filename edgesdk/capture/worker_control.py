@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from edgesdk.capture.demand import Demand
 from edgesdk.capture.picture import Reader
 from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
 
@@ -42,6 +43,8 @@ class WorkerControl(threading.Thread):
         super().__init__(name="control", daemon=True)
         self._orders, self._report = orders, report
         os.set_blocking(report, False)
+        self.demand = config.demand
+        """The latest demand of the agent, or None if it wants every frame as BGR."""
         self._source = config.source
         self._pending = pending
         self._changed = threading.Condition()
@@ -159,6 +162,8 @@ class WorkerControl(threading.Thread):
             if word == b"stop":
                 self._dismissed = True
                 self.stop()
+            elif word == b"demand":
+                self.demand = msgspec.json.decode(value, type=Demand)
             elif word == b"ack":
                 with self._changed:
                     self._acknowledged = max(self._acknowledged, int(value))

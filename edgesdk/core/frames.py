@@ -128,6 +128,11 @@ class Frame:
         strides = (p.stride, 3, 1) if channels == 3 else (p.stride, 1)
         return np.lib.stride_tricks.as_strided(data, shape, strides, writeable=False)
 
+    def detach(self) -> None:
+        """Replaces :attr:`data` with a copy, and releases this object's hold on the slot."""
+        self._data = self.data.copy()
+        self._data.flags.writeable = False
+
     def release(self) -> None:
         """Releases this object's hold. The slot is freed once no array refers to it either."""
         self._data = None

@@ -284,6 +284,11 @@ class RingReader:
         return int(self._read_info().sequence)
 
     @property
+    def max_holds(self) -> int:
+        """The number of frames that this reader can hold at a time."""
+        return int(self._read_info().max_holds)
+
+    @property
     def overruns(self) -> int:
         """The number of frames overwritten before they were taken, excluding ``latest`` skips."""
         return self._lost + int(self._read_info().overruns)

@@ -78,6 +78,7 @@ class Application(Generic[Returned]):
     ) -> None:
         self.function = function
         self.rate = rate
+        self.keyframes = False
         self.exact = exact
         self.accuracy = accuracy
         self.name = name
@@ -95,15 +96,16 @@ class Application(Generic[Returned]):
         """Returns whether the application runs on the camera with this name."""
         return self.cameras is None or any(fnmatch.fnmatchcase(camera, c) for c in self.cameras)
 
-    def at_rate(self, fps: float) -> Application[Returned]:
+    def at_rate(self, fps: float, *, keyframes: bool = False) -> Application[Returned]:
         """Returns a copy of the application that processes *fps* frames per second.
 
         Its fastest ``sample()`` gets this rate and the others keep their ratio to it. If it has no
-        ``sample()``, the camera is sampled before the application receives it.
+        ``sample()``, the camera is sampled before the application receives it. With *keyframes*,
+        every ``sample()`` has ``keyframes=True``.
         """
         rate = check.number("at_rate", "fps", fps, low=0, high=1000, above=True)
         other = copy(self)
-        other.rate = rate
+        other.rate, other.keyframes = rate, keyframes
         return other
 
     def renamed(self, name: str) -> Application[Returned]:
@@ -144,7 +146,7 @@ class Application(Generic[Returned]):
     def _build(
         self, camera: str, *, pace: float = 1.0, presampled: float | None = None
     ) -> BuiltApplication:
-        build = Build(self.name, camera, self.place, pace=pace)
+        build = Build(self.name, camera, self.place, pace=pace, keyframes=self.keyframes)
         source = GraphNode("camera", "source", build, self.place, "frames")
         frames = Camera(source)
         if presampled is not None:

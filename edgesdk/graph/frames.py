@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
-from typing import Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from edgesdk.core.yuv import YuvImage
 
 Colour = Literal["BGR", "RGB", "GRAY"]
 
@@ -17,7 +21,7 @@ class FrameInfo:
 
     Attributes:
         incarnation: Counts the source's connections.
-        sequence: Increases by one per frame. A jump indicates lost frames.
+        sequence: Increases by one per frame. A jump indicates skipped or lost frames.
         capture_mono_ns: The capture time on the capturing node's CLOCK_MONOTONIC.
         capture_utc_ns: The capture time in UTC since 1970.
         width: The frame width in pixels.
@@ -25,6 +29,8 @@ class FrameInfo:
         frame_rate: The source's frames per second, or 0 if unknown.
         origin_ns: The time from which sampling and windows count. For a recording it is the first
             frame, so that runs are reproducible. For a live source it is 0.
+        keyframe_interval_ns: 0 for a keyframe, and for every frame of a source without inter-frame
+            coding. Otherwise the measured interval between keyframes.
     """
 
     sequence: int
@@ -35,6 +41,25 @@ class FrameInfo:
     height: int
     frame_rate: float = 0.0
     origin_ns: int = 0
+    keyframe_interval_ns: int = 0
+
+
+class _Conversion:
+    """Converts the planes of one frame to BGR once, for all of its views. Thread-safe."""
+
+    __slots__ = ("_bgr", "_lock", "planes")
+
+    def __init__(self, planes: YuvImage) -> None:
+        self.planes = planes
+        self._bgr: NDArray[np.uint8] | None = None
+        self._lock = threading.Lock()
+
+    def bgr(self) -> NDArray[np.uint8]:
+        with self._lock:
+            if self._bgr is None:
+                self._bgr = self.planes.to_bgr()
+                self._bgr.flags.writeable = False
+            return self._bgr
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,7 +69,7 @@ class FrameView:
     Attributes:
         image: uint8 ``[height, width, 3]`` in the channel order of *colour*, or ``[height, width]``
             for GRAY, always in whole-frame coordinates. It is read-only and valid for one step
-            only: copy any data that you need later.
+            only: copy any data that you need later. A YUV frame is converted on first access.
         box: The region to process, ``x1, y1, x2, y2`` in pixels. None is the whole frame. Pixels
             outside it are undefined.
     """
@@ -52,6 +77,41 @@ class FrameView:
     image: NDArray[np.uint8]
     colour: Colour = "BGR"
     box: tuple[int, int, int, int] | None = None
+
+    @classmethod
+    def of_planes(cls, planes: YuvImage) -> FrameView:
+        """Returns a BGR view of a YUV frame, which is converted only if ``image`` is read."""
+        view = cls.__new__(cls)
+        vars(view).update(_conversion=_Conversion(planes), colour="BGR", box=None)
+        return view
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name == "image" and "_conversion" in vars(self):
+                return self._conversion.bgr()
+            raise AttributeError(f"'FrameView' object has no attribute {name!r}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.image, self.colour, self.box)
+
+    @property
+    def source(self) -> NDArray[np.uint8] | YuvImage:
+        """The whole frame without conversion: its YUV planes, or else ``image``."""
+        conversion: _Conversion | None = vars(self).get("_conversion")
+        return self.image if conversion is None else conversion.planes
+
+    @property
+    def area(self) -> tuple[int, int, int, int]:
+        """*box*, or the box of the whole frame."""
+        height, width = self.source.shape[:2]
+        return self.box or (0, 0, width, height)
+
+    def with_box(self, box: tuple[int, int, int, int] | None) -> FrameView:
+        """Returns a view of another region of the same frame, without converting it."""
+        view = FrameView.__new__(FrameView)
+        vars(view).update(vars(self), box=box)
+        return view
 
     def pixels(self) -> NDArray[np.uint8]:
         """Returns the pixels within *box*: a view, not a copy."""

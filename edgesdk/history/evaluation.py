@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recording_reader import frame_of
+from edgesdk.core.sampling import KeyframeClock
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.values import ValueReader
@@ -77,8 +78,9 @@ def _frames(
     graph: StageGraph, rows: NDArray[np.void], stored: ValueReader
 ) -> Iterator[EvaluatedFrame]:
     nothing = FrameView(np.zeros((1, 1, 3), np.uint8))
+    keyframes = KeyframeClock()
     for row in rows:
-        info = FrameInfo(**frame_of(row))
+        info = FrameInfo(**frame_of(row, keyframes))
         frame = info.incarnation, info.sequence
         gates = _Gates(stored)
         active, _ = graph.look(info, nothing, gates)  # type: ignore[arg-type]

@@ -21,6 +21,7 @@ import msgspec
 import numpy as np
 
 from edgesdk.capture import CaptureSupervisor, parse_source
+from edgesdk.capture.demand import Demand
 from edgesdk.capture.recorder import video_name
 from edgesdk.capture.recording_reader import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.errors import UsageError, WireError
@@ -167,7 +168,8 @@ class FillServer:
             }
             pipeline = CameraPipeline(graph, streams, ports, clocks, services, lossless=True)
             supervisor = stack.enter_context(CaptureSupervisor())
-            feed = CameraFeed(request.camera, source, pipeline, supervisor)
+            slots = slots_needed(pipeline, 4, 1, keeps_pixels=False)
+            feed = CameraFeed(request.camera, source, pipeline, supervisor, max_held=slots - 2)
             finished = threading.Event()
 
             def look(now_ns: int) -> None:
@@ -177,8 +179,7 @@ class FillServer:
             dispatcher = FrameDispatcher(lambda: [feed], look)
             stack.callback(dispatcher.stop, 1.0)
             services.post = dispatcher.post
-            slots = slots_needed(pipeline, 4, 1, keeps_pixels=False)
-            supervisor.add(request.camera, source, ring=shm_name(), slots=slots)
+            supervisor.add(request.camera, source, ring=shm_name(), slots=slots, demand=Demand())
             dispatcher.start()
             until = time.monotonic() + _SECONDS
             while not finished.wait(_LOOK_SECONDS) and time.monotonic() < until:

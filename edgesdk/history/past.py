@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from edgesdk.capture import parse_source
 from edgesdk.capture.recording_reader import VIDEO_FOLDER, frame_of, read_selection
 from edgesdk.config import Config
+from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -176,7 +177,7 @@ class _Selection:
             self.left_out = 0
             try:
                 with file.open("wb") as out:
-                    graph = StageGraph(self._plan, self._camera)
+                    graph, keyframes = StageGraph(self._plan, self._camera), KeyframeClock()
                     asks = _Gates(
                         values if known else None, all_stored=known and self._complete and not quick
                     )
@@ -187,7 +188,7 @@ class _Selection:
                         )
                         rows = _quick_ones(rows, values) if self._quick else rows
                         tell((begin - start_ns) / (end_ns - start_ns))
-                        needed = self._needed(graph, rows, values, asks, all_stored=known)
+                        needed = self._needed(graph, rows, values, asks, keyframes, all_stored=known)
                         out.write(needed.tobytes())
             except _GateNotStored:
                 continue
@@ -202,6 +203,7 @@ class _Selection:
         rows: NDArray[np.void],
         values: ValueReader,
         gates: _Gates,
+        keyframes: KeyframeClock,
         *,
         all_stored: bool,
     ) -> NDArray[np.void]:
@@ -209,7 +211,7 @@ class _Selection:
         nothing = FrameView(np.zeros((1, 1, 3), np.uint8))
         needed, undecided, decided, missed, seen = np.zeros((5, len(rows)), np.bool_)
         for number, row in enumerate(rows):
-            info = FrameInfo(**frame_of(row))
+            info = FrameInfo(**frame_of(row, keyframes))
             gates.asked = gates.decided = False
             active, _ = graph.look(info, nothing, gates)  # type: ignore[arg-type]
             needed[number] = gates.asked or bool(active.stages)
@@ -231,6 +233,10 @@ class _Selection:
                 and not values.is_replayed(graph.stages[i].planned.id, frame, info.capture_utc_ns)
                 for i, has in known.items()
             )
+        samplers = [s.planned.params for s in graph.stages.values() if s.planned.kind == "sample"]
+        # Among another sampler's frames, the run must measure the same keyframe intervals.
+        measures = len(samplers) > 1 and any(params.get("keyframes") for params in samplers)
+        timing = rows["key"] & ~needed & measures
         if all_stored and not self._complete and not self._quick:
             # Incarnations are spaced apart, so that frames after a restart are not neighbours of
             # those before.
@@ -243,7 +249,8 @@ class _Selection:
                 raise _GateNotStored
             self.left_out += int(left_out.sum())
             needed &= ~left_out
-        return rows[needed]
+            rows["decode"] |= timing & left_out.any()  # it may be picked in place of one
+        return rows[needed | timing]
 
 
 def _gaps(seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:

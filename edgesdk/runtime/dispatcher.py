@@ -14,23 +14,20 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from edgesdk.core.ring import Bell
-from edgesdk.runtime.camera import CameraFeed
+from edgesdk.runtime.camera import BUSY_POLL_NS, IDLE_POLL_NS, CameraFeed
 from edgesdk.runtime.shm_cleanup import shm_name
 
 log = logging.getLogger(__name__)
 
-# A camera is polled immediately when its ring signals or its frames make progress. All cameras are
-# also polled at this interval, for events without a bell: deadlines, ended streams and new rings.
-_SWEEP_NS = 20_000_000
-_HURRIED_SWEEP_NS = 4_000_000
 _LOOK_S = 0.05
 
 
 class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
-    *sweep* is called with the current time after each poll of all cameras. ``swept_ns`` is the time
-    of the last sweep.
+    *sweep* is called with the current time after each poll of the cameras that are due. ``swept_ns`` is the time
+    of the last sweep. A sweep follows within 20 ms of any event, and otherwise as the cameras
+    require: once per second while all are idle.
     """
 
     def __init__(
@@ -93,8 +90,10 @@ class FrameDispatcher:
                 rung = set()
                 if not self._inbox and not any(feed.touched for feed in self._feeds()):
                     left = self._sweep_at_ns - time.monotonic_ns()
-                    if bell.wait(max(0.0, left / 1e9)):
-                        rung = {id(reader) for reader in bell.rung()}
+                    if not bell.wait(max(0.0, left / 1e9)):
+                        continue
+                    rung = {id(reader) for reader in bell.rung()}
+                self._sweep_at_ns = min(self._sweep_at_ns, time.monotonic_ns() + BUSY_POLL_NS)
             self._drain()
         except BaseException as error:
             if not self._stopping:  # during shutdown, its resources may already be closed
@@ -107,22 +106,26 @@ class FrameDispatcher:
 
     def _poll_due(self, rung: set[int], bell: Bell) -> None:
         now, feeds = time.monotonic_ns(), self._feeds()
-        all_of_them = now >= self._sweep_at_ns
         for feed in feeds:
-            if all_of_them or feed.touched or id(feed.reader) in rung:
+            if feed.touched or id(feed.reader) in rung or now >= feed.poll_at_ns:
                 try:
-                    feed.poll(now, bell)
+                    feed.poll(now, bell, self._wake)
                 except Exception as error:
                     feed.broken(error)
-        if all_of_them:
-            hurried = any(feed.hurried for feed in feeds)
-            self._sweep_at_ns = now + (_HURRIED_SWEEP_NS if hurried else _SWEEP_NS)
+                # Half, so that the sweep after that interval is sure to find it due.
+                feed.poll_at_ns = now + feed.poll_interval_ns // 2
+        if now >= self._sweep_at_ns:
+            intervals = (feed.poll_interval_ns for feed in feeds)
+            self._sweep_at_ns = now + min(intervals, default=IDLE_POLL_NS)
             self.swept_ns = now
             try:
                 self._sweep(now)
             except Exception:
                 if not self._stopping:
                     log.exception("completing frames failed")
+
+    def _wake(self) -> None:
+        self.post(())
 
     def _drain(self) -> None:
         while self._inbox:

@@ -112,6 +112,7 @@ class Channel:
         self.counts = LedgerCounts()
         self.dropped_by_reason: Counter[str] = Counter()
         self._left_out = 0.0
+        self._unseen = 0
         self._index = index
         self._journal = journal
         self._open: set[tuple[int, int]] = set()
@@ -122,6 +123,12 @@ class Channel:
         """Counts a frame that the sampler did not choose."""
         self._capture(info)
         self.counts.skipped_sample += 1
+
+    def skip_unseen(self, frames: int) -> None:
+        """Counts *frames* that were skipped before they reached the ring."""
+        self._unseen += frames
+        self.counts.captured += frames
+        self.counts.skipped_sample += frames
 
     def hold(self, info: FrameInfo) -> None:
         """Counts a frame that the gate held."""
@@ -140,11 +147,12 @@ class Channel:
     def lose(self, frames: int, reason: str) -> None:
         """Counts *frames* that were lost before any selector processed them.
 
-        The fraction that sampling has skipped so far is counted as skipped, and the rest as
-        dropped.
+        The fraction of the ring's frames that sampling has skipped so far is counted as skipped,
+        and the rest as dropped.
         """
         counts = self.counts
-        self._left_out += frames * counts.skipped_sample / (counts.captured or 1)
+        seen = counts.captured - self._unseen
+        self._left_out += frames * (counts.skipped_sample - self._unseen) / (seen or 1)
         skipped = int(self._left_out)
         self._left_out -= skipped
         counts.captured += frames

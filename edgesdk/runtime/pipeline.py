@@ -144,6 +144,11 @@ class CameraPipeline:
         task = next(iter(self._tasks.values()), None)
         return None if task is None else task.info
 
+    def skipped(self, frames: int) -> None:
+        """Counts *frames* that the capture worker left out because no sampler picks them."""
+        for stream in self.result_streams.values():
+            stream.channel.skip_unseen(frames)
+
     def lost(self, frames: int) -> None:
         """Counts *frames* that were overwritten in the ring before this node read them."""
         for stream in self.result_streams.values():
@@ -163,7 +168,7 @@ class CameraPipeline:
     def tick(self, now_ns: int) -> None:
         """Stops waiting for results that have missed their deadline and block newer ones."""
         self._latencies.look(self.graph, self._clocks, now_ns)
-        for index in self._order:
+        for index in self._order if self._tasks else ():
             self._run_in_order(self.graph.stages[index], now_ns)
         for stream in self.result_streams.values():
             stream.release(now_ns)
@@ -276,7 +281,7 @@ class CameraPipeline:
                 self._warned = warn_if_downscaled(stage.planned, view)
             view = self._adapt(task, stage, runs, view)
             boxes = [view.box] if frame is None else [region.box for region in frame.plan.regions]
-            images = [ImageRegion(view.image, view.colour, box) for box in boxes]
+            images = [ImageRegion(view.source, view.colour, box) for box in boxes]
         starts = range(0, len(images), port.group)
         task.crops[stage.index] = CropResults([None] * len(images), len(starts), frame=frame)
         if not images:

@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
+from edgesdk.capture.demand import Demand
 from edgesdk.capture.source import Kind
-from edgesdk.config import Config
+from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.runtime.camera import CameraFeed, slots_needed
+from edgesdk.runtime.camera import CameraFeed, rates_needed, slots_needed
 from edgesdk.runtime.identities import NodeIdentities
 from edgesdk.runtime.inference_service import InferenceService
 from edgesdk.runtime.ledger import Ledger
@@ -29,6 +30,7 @@ from edgesdk.sinks import Sink
 
 # A standing node's rings have spare slots for applications that are added later.
 _SPARE_SLOTS = 4
+_DEFAULT_SLOTS = CameraConfig(uri="").slots
 # The time that replaced or removed pipelines get to finish their frames.
 _LEAVE_NS = 1_500_000_000
 # These sources deliver raw frames, so there is no encoded stream to record.
@@ -212,12 +214,14 @@ class PipelineManager:
             keeps_pixels=pipeline.keep_pixels or diff.spec.config.web.listen is not None,
             spare=_SPARE_SLOTS if self._standing else 0,
         )
+        demand = Demand(rates=rates_needed(source, pipeline.graph))
         feed = CameraFeed(
             camera,
             source,
             pipeline,
             self._supervisor,
-            incarnations_before=self._capture(diff.spec, camera, slots=slots),
+            incarnations_before=self._capture(diff.spec, camera, slots=slots, demand=demand),
+            max_held=slots - 2,  # the writer needs two
             frames=self._frames,
             on_incarnation=self._store.note_incarnation,
             waits_until_ns=waits_until_ns,
@@ -226,11 +230,12 @@ class PipelineManager:
             self._store.open_ring(camera, source.location, feed.epoch_of)
         return feed
 
-    def _capture(self, spec: NodeSpec, camera: str, *, slots: int = 4, copy: bool = False) -> int:
+    def _capture(self, spec: NodeSpec, camera: str, *, slots: int = 4, copy: bool = False, demand: Demand | None = None) -> int:
         """Starts capturing *camera*, and returns its last earlier incarnation."""
         history, before = self._inference.history, self._store.incarnations.get(camera, 0)
         if history is not None:  # the disk may hold incarnations that the journal lacks
             before = max(before, history.incarnation(camera), self._copied_as.get(camera, 0))
+        configured = spec.cameras[camera].slots
         self._supervisor.add(
             camera,
             spec.sources[camera],
@@ -239,6 +244,8 @@ class PipelineManager:
             record=self._recorded.get(camera, ""),
             incarnations_before=before,
             copy=copy,
+            demand=demand,
+            min_slots=configured if configured > _DEFAULT_SLOTS else 0,
         )
         return before
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.capture.demand import Rate
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
 from edgesdk.records import Provenance
@@ -77,11 +78,11 @@ class Stage:
             return list(inputs[0]) if self.crops else [inputs[0]]
         view: FrameView = inputs[0]
         if not self.crops:
-            return [ImageRegion(view.image, view.colour, view.box)]
-        height, width = view.image.shape[:2]
+            return [ImageRegion(view.source, view.colour, view.box)]
+        height, width = view.source.shape[:2]
         pad = float(self.planned.params.get("pad", 0.0))
         return [
-            ImageRegion(view.image, view.colour, _crop(box, pad, width, height))
+            ImageRegion(view.source, view.colour, _crop(box, pad, width, height))
             for box in inputs[1].boxes.tolist()
         ]
 
@@ -184,6 +185,17 @@ class StageGraph:
         theirs = {(s.planned.key, s.planned.exact): s for s in other.stages.values()}
         mine = ((stage, (stage.planned.key, stage.planned.exact)) for stage in self.stages.values())
         return [(stage, theirs[key]) for stage, key in mine if key in theirs]
+
+    def rates(self) -> tuple[Rate, ...] | None:
+        """Returns the rates that select every frame which any stage or output needs, or None if
+        something reads the camera without sampling it first."""
+        first = [stage.planned for stage in self._selectors if not stage.planned.selectors]
+        unselected = self._choose(frozenset())
+        if unselected.stages or any(r.verdict != "skipped_sample" for r in unselected.requested):
+            return None
+        if any(planned.kind != "sample" for planned in first):
+            return None
+        return tuple(dict.fromkeys(Rate(**planned.params) for planned in first))
 
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
         """Returns the sinks that *app* declares on this camera, with their output names."""

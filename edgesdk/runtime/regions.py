@@ -115,7 +115,8 @@ def warn_if_downscaled(planned: PlannedOperator, view: FrameView) -> bool:
     """Warns if the whole-frame detector *planned* scales *view* down so far that it misses small
     objects. Returns whether it did."""
     assert planned.model is not None
-    height, width = view.pixels().shape[:2]
+    x1, y1, x2, y2 = view.area
+    width, height = x2 - x1, y2 - y1
     factor = downscale(planned, width, height)
     if factor <= MAX_DOWNSCALE:
         return False

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from edgesdk.capture import parse_source, private_network
-from edgesdk.capture.ffmpeg_reader import _open
+from edgesdk.capture.ffmpeg_open import open_container
 from edgesdk.capture.rtsp_relay import open_public_rtsp
 from edgesdk.errors import CaptureError
 
@@ -74,7 +74,7 @@ def redirect(to: str, status: int = 302, at: bytes = b"") -> Talk:
 
 
 def open_rtsp(url: str) -> Any:
-    return open_public_rtsp(parse_source(f"{url}?edge.private=0&edge.timeout=2s"), _open)
+    return open_public_rtsp(parse_source(f"{url}?edge.private=0&edge.timeout=2s"), open_container)
 
 
 @pytest.mark.parametrize(

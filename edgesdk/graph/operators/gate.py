@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.frames import ColourRange
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points, inside
 
@@ -25,6 +26,7 @@ _LEARNS_NS = (130_000_000, 90_000_000, 170_000_000, 110_000_000, 150_000_000)
 _DARK, _GAIN_MAX = 30.0, 4.0  # a frame darker than this grey level is brightened to it
 # the fraction of time for which a pixel must have a value for it to become background
 _COMMON = 0.1
+_FULL_RANGE = np.clip(np.rint((np.arange(256) - 16) * 255 / 219), 0, 255).astype(np.uint8)
 
 
 class Gate:
@@ -70,7 +72,8 @@ class Gate:
 
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now = info.capture_mono_ns
-        longest = max(view.pixels().shape[:2])
+        x1, y1, x2, y2 = view.area
+        longest = max(x2 - x1, y2 - y1)
         large = longest > _LARGE and self._threshold <= DEFAULT_THRESHOLD
         small = small_grey(view, min(_MAX_SIDE, round(longest / _CELL)) if large else _SIDE)
         incarnation, before = self._seen
@@ -158,8 +161,8 @@ class Gate:
 
 def _mask(zone: Points, view: FrameView, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     """Returns which pixels of the small image lie in *zone*, a polygon in [0, 1]."""
-    height, width = view.image.shape[:2]
-    x1, y1, x2, y2 = view.box or (0, 0, width, height)
+    height, width = view.source.shape[:2]
+    x1, y1, x2, y2 = view.area
     rows, columns = np.mgrid[: shape[0], : shape[1]] + 0.5
     x = (x1 + columns / shape[1] * (x2 - x1)) / width
     y = (y1 + rows / shape[0] * (y2 - y1)) / height
@@ -170,7 +173,8 @@ def small_grey(view: FrameView, side: int = _SIDE) -> NDArray[np.uint8]:
     """Returns a grey copy ``[h, w]`` of the view, at most *side* pixels on its longer side."""
     import cv2
 
-    pixels = view.pixels()
+    source, (x1, y1, x2, y2) = view.source, view.area
+    pixels = (source if isinstance(source, np.ndarray) else source.luma)[y1:y2, x1:x2]
     height, width = pixels.shape[:2]
     longest = max(height, width)
     scale = min(1.0, side / longest)
@@ -184,4 +188,6 @@ def small_grey(view: FrameView, side: int = _SIDE) -> NDArray[np.uint8]:
     if small.ndim == 3:
         code = cv2.COLOR_RGB2GRAY if view.colour == "RGB" else cv2.COLOR_BGR2GRAY
         small = cv2.cvtColor(small, code)
+    elif not isinstance(source, np.ndarray) and source.colour_range != ColourRange.FULL:
+        small = cv2.LUT(small, _FULL_RANGE)
     return np.asarray(small, np.uint8)

@@ -18,8 +18,8 @@ Box = tuple[int, int, int, int]
 
 def _within(view: FrameView, box: Sequence[float]) -> Box:
     """Converts *box* in [0, 1] to whole pixels of the frame, one at least, cut to the view."""
-    height, width = view.image.shape[:2]
-    x1, y1, x2, y2 = view.box or (0, 0, width, height)
+    height, width = view.source.shape[:2]
+    x1, y1, x2, y2 = view.area
     left = min(max(int(box[0] * width), x1), x2 - 1)
     top = min(max(int(box[1] * height), y1), y2 - 1)
     right = max(min(int(np.ceil(box[2] * width)), x2), left + 1)
@@ -34,7 +34,7 @@ class Crop:
         self._box = box
 
     def step(self, view: FrameView, info: FrameInfo) -> FrameView:
-        return FrameView(view.image, view.colour, _within(view, self._box))
+        return view.with_box(_within(view, self._box))
 
 
 class Zone:

@@ -74,7 +74,7 @@ class RegionPlanner:
     def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
         """Returns at most *limit* regions for a frame; none in mode ``motion`` if nothing moves."""
         now_ns = info.capture_mono_ns
-        area = view.box or (0, 0, view.image.shape[1], view.image.shape[0])
+        area = view.area
         same = (area, info.incarnation) == (self._layout.area, self._incarnation)
         if not same or now_ns < self._seen_ns:
             self._restart(area)

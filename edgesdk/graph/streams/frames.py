@@ -26,17 +26,27 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
     __slots__ = ()
 
     @check.call_checked
-    def sample(self, *, fps: float) -> Frames:
+    def sample(self, *, fps: float, keyframes: bool = False) -> Frames:
         """Limits the stream to *fps* frames per second.
 
         Keeps the first frame at or after each k/*fps* seconds of capture time, so equal rates
         select the same frames. A timestamp may be early by up to a twentieth of the period. If the
         camera reports a rate of at most *fps*, every frame is kept.
+
+        With *keyframes*, it keeps the first keyframe of each period instead, as long as the
+        camera's keyframes are at most one period apart. If all applications on the camera allow
+        this, other frames are not decoded.
         """
         rate = check.number("sample", "fps", fps, low=0, high=1000, above=True)
+        if not isinstance(keyframes, bool):
+            raise check.wrong("sample", "keyframes", keyframes, "True or False")
         build = self._node.build
         build.rates.append(rate)
-        return self._select("sample", {"fps": rate * build.pace})
+        params: dict[str, Any] = {"fps": rate * build.pace}
+        # Absent by default: the parameters are hashed into ids that key stored values.
+        if keyframes or build.keyframes:
+            params["keyframes"] = True
+        return self._select("sample", params)
 
     @check.call_checked
     def gate(

@@ -1,0 +1,72 @@
+"""Holds the packets of a stream whose frames are decoded only on request."""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from av import Packet
+
+__all__ = ["Backlog", "HeldPacket"]
+
+# These bound the memory, and the time to catch up, if a keyframe does not come.
+_MAX_PACKETS, _MAX_BYTES = 600, 16 << 20
+
+
+@dataclass(slots=True, eq=False)
+class HeldPacket:
+    """An undecoded packet. *lost*: data was lost before it. *place*: its place in a recording."""
+
+    packet: Packet[Any]
+    pts: int | None
+    key: bool
+    lost: bool
+    place: Any
+
+
+class Backlog:
+    """Puts packets into display order, and keeps those needed to decode the frames still to come.
+
+    *depth* is the number of frames by which the stream is reordered; if it is not 0, every packet
+    needs a timestamp. The first packet must be a keyframe.
+    """
+
+    def __init__(self, depth: int) -> None:
+        self.depth = depth
+        self._held: list[HeldPacket] = []
+        self._waiting: list[tuple[int, int, HeldPacket]] = []
+        self._added = self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._held) >= _MAX_PACKETS or self._bytes >= _MAX_BYTES
+
+    @property
+    def upcoming(self) -> HeldPacket | None:
+        """The first packet in display order that :meth:`add` has not returned yet."""
+        return self._waiting[0][2] if self._waiting else None
+
+    def add(self, held: HeldPacket) -> HeldPacket | None:
+        """Adds a packet in decoding order. Returns the one that is displayed next, if known."""
+        self._held.append(held)
+        self._bytes += held.packet.size
+        if self.depth:
+            self._added += 1
+            heapq.heappush(self._waiting, (held.pts or 0, self._added, held))
+            if len(self._waiting) <= self.depth:
+                return None
+            held = heapq.heappop(self._waiting)[2]
+        if held.key and held in self._held:
+            del self._held[: self._held.index(held)]
+            self._bytes = sum(one.packet.size for one in self._held)
+        return held
+
+    def packets(self) -> list[HeldPacket]:
+        """Returns the packets since the last displayed keyframe, in decoding order.
+
+        The leading frames of an open GOP are left out: they refer to the GOP before.
+        """
+        first = self._held[0].pts or 0 if self._held else 0
+        return [one for one in self._held if not self.depth or (one.pts or 0) >= first]

@@ -1,0 +1,106 @@
+"""Describes which frames a node needs from a capture worker, and the ring that carries them.
+
+A worker with a :class:`Demand` publishes only those frames, as I420 where possible, in a ring that
+is private to the node. The ring numbers only the frames that it carries, so each frame ends with a
+:class:`FrameTag`.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core.sampling import RateSampler, keyframes_suffice
+
+__all__ = ["TAG_BYTES", "Demand", "FramePicker", "FrameTag", "Rate", "private_ring", "ring_slots"]
+
+_TAG = struct.Struct("<Qqq")
+TAG_BYTES = _TAG.size
+# Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
+_RING_BYTES = 19_000_000
+_USUAL_SLOTS, _MIN_SLOTS = 6, 3
+
+
+class Rate(msgspec.Struct, frozen=True):
+    """The parameters of one ``sample`` operator that reads the camera directly."""
+
+    fps: float
+    keyframes: bool = False
+
+
+class Demand(msgspec.Struct, frozen=True, kw_only=True):
+    """The frames that a worker publishes: those that any of *rates* picks, or all if it is None.
+
+    With *bgr*, every frame is also published as BGR in the camera's public ring.
+    """
+
+    rates: tuple[Rate, ...] | None = None
+    bgr: bool = False
+
+
+class FrameTag(NamedTuple):
+    """Follows the pixels of a frame in a private ring. The fields are those of FrameInfo."""
+
+    sequence: int
+    keyframe_interval_ns: int
+    origin_ns: int
+
+    def write(self, slot: NDArray[np.uint8], offset: int) -> None:
+        _TAG.pack_into(slot.data, offset, *self)
+
+    @classmethod
+    def read(cls, data: NDArray[np.uint8]) -> FrameTag:
+        """Returns the tag at the end of a frame's *data*."""
+        return cls(*_TAG.unpack_from(data.data, len(data) - TAG_BYTES))
+
+
+def private_ring(ring: str) -> str:
+    """Returns the name of the private ring that belongs to the public ring *ring*."""
+    return f"{ring}.node"
+
+
+def ring_slots(wanted: int, least: int, slot_bytes: int, pixels: int) -> int:
+    """Returns the slots of a private ring: *wanted*, or fewer for large frames, but *least*.
+
+    The node copies the frames that it must hold beyond the ring's capacity.
+    """
+    budget = max(_RING_BYTES, _USUAL_SLOTS * pixels * 3 // 2 * 21 // 20)  # 5 % for row padding
+    return max(_MIN_SLOTS, least, min(wanted, budget // slot_bytes))
+
+
+class FramePicker:
+    """Applies a :class:`Demand` to the frames of one camera. Pure."""
+
+    def __init__(self) -> None:
+        self._demand = Demand()
+        self._samplers: dict[Rate, RateSampler] = {}
+
+    def follow(self, demand: Demand) -> None:
+        """Switches to *demand*. Rates that remain keep their state, as their operators do."""
+        if demand is not self._demand:
+            self._demand, known = demand, self._samplers
+            self._samplers = {
+                rate: known.get(rate) or RateSampler(rate.fps, keyframes=rate.keyframes)
+                for rate in demand.rates or ()
+            }
+
+    def due(
+        self, time_ns: int, incarnation: int, frame_rate: float, interval_ns: int
+    ) -> list[RateSampler]:
+        """Returns the samplers that want a frame; see :meth:`RateSampler.wants`."""
+        return [
+            sampler
+            for sampler in self._samplers.values()
+            if sampler.wants(time_ns, incarnation, frame_rate, interval_ns)
+        ]
+
+    def needs_keyframes_only(self, interval_ns: int) -> bool:
+        """Returns whether keyframes that are *interval_ns* apart satisfy the whole demand."""
+        rates = self._demand.rates
+        if rates is None or self._demand.bgr:
+            return False
+        return all(rate.keyframes and keyframes_suffice(interval_ns, rate.fps) for rate in rates)

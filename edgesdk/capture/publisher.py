@@ -1,0 +1,367 @@
+"""Numbers, timestamps and samples a camera's frames, and writes those needed to its ring."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.clock import Pace
+from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
+from edgesdk.capture.picture import SPARE_BYTES, DecodedPicture, luma_row_bytes, row_bytes
+from edgesdk.capture.recorder import Recorder
+from edgesdk.capture.status import CameraState, WorkerConfig
+from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl
+from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter
+from edgesdk.core.sampling import KeyframeClock
+from edgesdk.errors import CaptureError, RingBusy, RingError
+
+__all__ = ["Publisher"]
+
+SECOND = 1_000_000_000
+# Frames that are not published update the status only this often.
+_TELL_NS = SECOND // 4
+# Frames over which the rate is measured, and the time that they may span.
+RATE_FRAMES = 32
+RATE_SPAN_NS = 5 * SECOND
+FIRST_READER_SECONDS = 1.0
+
+
+class Publisher:
+    """Writes frames to a camera's ring, with one ring writer per incarnation.
+
+    If a connection is restored within the source's timeout, the stream continues, so downstream
+    trackers and counters keep their state.
+
+    With a demand, frames that no application needs are numbered and recorded, but neither converted
+    nor published; see :mod:`~edgesdk.capture.demand`.
+
+    In lossless mode (``pace=fast``), unread frames occupy at most a quarter of the slots, one slot
+    is being filled, and the reader may hold the rest. Only one frame is written to a segment that
+    the reader has not opened yet.
+    """
+
+    def __init__(self, config: WorkerConfig, control: WorkerControl) -> None:
+        self._config, self._control = config, control
+        self._source = config.source
+        self._writer: RingWriter | None = None
+        self._pace = Pace(real=self._source.pace == "real")
+        self.frames = 0
+        self._private = config.demand is not None
+        self._ring = private_ring(config.ring) if self._private else config.ring
+        self._public: RingWriter | None = None  # beside a private ring, on request
+        self._sequence = 0  # of the newest frame
+        self._published = 0  # the ring's sequence number
+        self._picker, self._keyframes = FramePicker(), KeyframeClock()
+        self._incarnation = 0  # of this worker
+        self._interval_ns = 0  # between keyframes
+        self._size = 0, 0
+        self._told_ns = 0
+        self._ahead = 1
+        self._largest = 0  # frame in this segment
+        self._first = 0  # frame in it
+        self._attended = self._source.live or self._source.lossless or config.resume
+        self._committed: deque[int] = deque(maxlen=RATE_FRAMES)
+        self._interrupted = False
+        self.recorder: Recorder | None = None
+        if config.record:
+            self.recorder = Recorder(
+                Path(config.record),
+                config.incarnations_before,
+                max_pixels=self._source.max_pixels,
+                wait=control.sleep if self._source.lossless else None,
+            )
+
+    def needs_keyframes_only(self) -> bool:
+        """Returns whether keyframes, at their current interval, satisfy the demand."""
+        return self._picker.needs_keyframes_only(self._interval_ns)
+
+    def interrupt(self) -> None:
+        """Records that the connection ended, so the next frame comes from a new one."""
+        self._interrupted = True
+        self._tell_count()
+        self._pace = Pace(real=self._source.pace == "real")
+
+    def _continue(self, picture: DecodedPicture) -> None:
+        """Starts a new incarnation with *picture* after a long interruption or a major change."""
+        self._interrupted = False
+        if self._writer is None:
+            return
+        source = self._source
+        away_ns = time.monotonic_ns() - self._committed[-1]
+        same_size = (picture.width, picture.height) == self._size
+        if not same_size or away_ns > (2 * source.timeout + source.interval) * SECOND:
+            self._writer.close(unlink=False)
+            self._writer = None
+
+    def resume(self) -> int:
+        """Continues after a previous worker, and returns the number of frames that it wrote.
+
+        The reader may not have taken all of them yet.
+        """
+        with contextlib.suppress(RingError), RingReader(self._ring) as reader:
+            self._sequence = self._published = reader.sequence
+            if self._private:
+                tagged = [FrameTag.read(one.data).sequence for one in reader.take(1, latest=True)]
+                self._sequence = max(self._sequence, self._config.sequence, *tagged)
+        return max(0, self._sequence - self._config.base)
+
+    def publish(self, picture: DecodedPicture) -> None:
+        """Timestamps *picture*, waits for that time or for the reader, and commits it if it is
+        needed."""
+        control = self._control
+        control.check()
+        control.progress()
+        if self._interrupted:
+            self._continue(picture)
+        capture_ns = self._due(picture)
+        if self._config.copy:
+            self._note_copy(picture)
+            return
+        demand = control.demand
+        if demand is not None:
+            self._picker.follow(demand)
+        self._incarnation += self._writer is None
+        interval_ns = self._keyframes.see(capture_ns, self._incarnation, key=picture.key)
+        self._interval_ns = interval_ns or self._interval_ns
+        tag = FrameTag(self._sequence + 1, interval_ns, self._origin_ns)
+        rate = round((picture.frame_rate or self._rate()) * 1000) / 1000  # as the ring stores it
+        due = self._picker.due(capture_ns - tag.origin_ns, self._incarnation, rate, interval_ns)
+        wanted = bool(due) or demand is None or demand.rates is None or self._writer is None
+        public = demand is not None and demand.bgr
+        # The index of a recording holds each frame's size, which may change at a keyframe.
+        if picture.load is not None and (wanted or public or (picture.key and picture.recorded)):
+            loaded = picture.load()
+            if loaded is None:
+                return
+            picture = loaded
+        for sampler in due:
+            sampler.picked(capture_ns - tag.origin_ns, self._incarnation)
+        if wanted or public or self.recorder is not None:
+            properties = _properties(picture, capture_ns, rate, planar=self._private)
+            if wanted and not self._commit(picture, properties, tag):
+                control.set(dropped_full=control.status.dropped_full + 1)
+                return
+            if public:
+                self._commit_public(picture, _properties(picture, capture_ns, rate, planar=False))
+            if self.recorder is not None and self._writer is not None:
+                sequence = tag.sequence if self._private else self._published
+                epoch, origin_ns = self._writer.epoch, self._pace.origin_ns
+                self.recorder.note(picture.recorded, sequence, epoch, properties, origin_ns)
+        self._sequence = tag.sequence if self._private else self._published
+        self._count(picture, urgent=wanted)
+        if not self._attended:
+            self._wait_for_reader()
+
+    @property
+    def _origin_ns(self) -> int:
+        """The time from which sampling counts, as in FrameInfo."""
+        if self._source.live:
+            return 0
+        return self._config.origin_ns or self._pace.origin_ns
+
+    def _commit(self, picture: DecodedPicture, properties: FrameProperties, tag: FrameTag) -> bool:
+        """Converts *picture* into the ring. Returns False if readers hold every slot."""
+        write, size = picture.write, picture.height * properties.stride
+        if properties.format is PixelFormat.I420 and picture.write_i420 is not None:
+            write, size = picture.write_i420, size * 3 // 2
+        writer = self._writer or self._open(size + SPARE_BYTES, picture.width * picture.height)
+        if size > self._largest:  # then the ring moves to another segment
+            self._largest, self._first = size, self._published + 1
+        slot = self._begin(writer, size + SPARE_BYTES)
+        if slot is None:
+            return False
+        try:
+            write(slot, properties.stride)
+            if self._source.lossless and self._published:
+                behind = max(self._first, self._published + 1 - self._ahead)
+                self._control.wait_acknowledged(min(self._published, behind))
+        except BaseException:
+            writer.abort()
+            raise
+        if self._private:
+            tag.write(slot, size)
+            size += TAG_BYTES
+        self._published = writer.commit(properties, size)
+        return True
+
+    def _commit_public(self, picture: DecodedPicture, properties: FrameProperties) -> None:
+        """Publishes *picture* for other programs. A full ring or /dev/shm loses it only to them."""
+        size = picture.height * properties.stride
+        with contextlib.suppress(RingError):
+            if self._public is None:
+                self._public = RingWriter(self._config.ring, slot_bytes=size + SPARE_BYTES)
+            picture.write(self._public.begin(size + SPARE_BYTES), properties.stride)
+            self._public.commit(properties, size)
+
+    def _note_copy(self, picture: DecodedPicture) -> None:
+        """Indexes a frame that is recorded but not decoded.
+
+        Its number is its time in microseconds, which preserves the display order.
+        """
+        recorder, where = self.recorder, picture.recorded
+        if recorder is None or where is None:
+            return
+        utc_ns = recorder.taken_ns(where)
+        properties = FrameProperties(
+            width=picture.width,
+            height=picture.height,
+            format=PixelFormat.BGR,
+            stride=0,
+            capture_mono_ns=utc_ns + time.monotonic_ns() - time.time_ns(),
+            capture_utc_ns=utc_ns,
+            frame_rate=picture.frame_rate or self._rate(),
+        )
+        recorder.note(where, utc_ns // 1000, 1, properties, 0)
+        self._sequence += 1
+        self._count(picture, urgent=True)
+
+    def _wait_for_reader(self) -> None:
+        """Gives the reader of a file or scene time to take the first frame.
+
+        Without a reader, a ring keeps only its two newest frames.
+        """
+        self._attended = True
+        began = time.monotonic_ns()
+        self._control.wait_acknowledged(self._published, FIRST_READER_SECONDS)
+        self._pace.shift(time.monotonic_ns() - began)
+        self._tell_origin()
+
+    def _due(self, picture: DecodedPicture) -> int:
+        if picture.media_ns is None:
+            return picture.taken_ns or time.monotonic_ns()
+        capture_ns, wait_ns = self._pace.place(picture.media_ns, time.monotonic_ns())
+        self._tell_origin()
+        if wait_ns:
+            self._control.sleep(wait_ns / SECOND)
+        return capture_ns
+
+    def _tell_origin(self) -> None:
+        """Reports a file's time origin before its frames.
+
+        A worker that resumes in the middle of the file could not determine it.
+        """
+        origin_ns = 0 if self._source.live else self._pace.origin_ns
+        if not self._config.resume and origin_ns != self._control.status.origin_ns:
+            self._control.set(origin_ns=origin_ns)
+
+    def _open(self, size: int, pixels: int) -> RingWriter:
+        slots, self._largest = self._config.slots, 0
+        if self._private:
+            slots = ring_slots(slots, self._config.min_slots, size, pixels)
+        self._ahead = max(1, slots // 4) if self._source.lossless else 1
+        try:
+            self._writer = RingWriter(
+                self._ring, slot_bytes=size, slots=slots, max_holds=slots - 1 - self._ahead
+            )
+        except RingError as error:
+            raise CaptureError(f"ring {self._ring}: {error}") from error
+        return self._writer
+
+    def _begin(self, writer: RingWriter, size: int) -> NDArray[np.uint8] | None:
+        """Returns a free slot, or None if readers hold them all and the source cannot wait."""
+        while True:
+            with contextlib.suppress(RingBusy):
+                return writer.begin(size)
+            if not self._source.lossless:
+                return None
+            self._control.sleep(0.001)
+
+    def _count(self, picture: DecodedPicture, *, urgent: bool) -> None:
+        """Counts a frame, and updates the status if that is *urgent* or due."""
+        now = time.monotonic_ns()
+        self.frames += 1
+        self._size = picture.width, picture.height
+        self._committed.append(now)
+        while self._committed[0] < now - RATE_SPAN_NS:
+            self._committed.popleft()
+        control = self._control
+        fresh = now - self._told_ns < _TELL_NS and control.status.state is CameraState.STREAMING
+        if fresh and not urgent:
+            return
+        self._told_ns = now
+        control.set(
+            state=CameraState.STREAMING,
+            reason=None,
+            frames=self.frames,
+            sequence=self._sequence,
+            published=self._published,
+            incarnation=1 if self._writer is None else self._writer.epoch,
+            width=picture.width,
+            height=picture.height,
+            fps=round(self._rate(), 2),
+            **self._recording(),
+        )
+
+    def _tell_count(self) -> None:
+        """Adds the last frames of a connection to the status."""
+        if self.frames:
+            self._control.set(frames=self.frames, sequence=self._sequence)
+
+    def _recording(self) -> dict[str, Any]:
+        """Returns the fields of the status that describe the recording."""
+        recorder = self.recorder
+        if recorder is None:
+            return {}
+        error = recorder.error
+        waiting = recorder.waiting if error else 0
+        return {"unrecorded": recorder.lost, "unwritten": waiting, "disk_error": error}
+
+    def _rate(self) -> float:
+        if len(self._committed) < 2:
+            return 0.0
+        span = self._committed[-1] - self._committed[0]
+        return (len(self._committed) - 1) * SECOND / span if span else 0.0
+
+    def end(self) -> None:
+        """Closes the ring for writing: readers get the frames left in it, and then the end."""
+        self._tell_count()
+        if self._public is not None:
+            self._public.end()
+            self._public.close(unlink=False)
+            self._public = None
+        if self.recorder is not None:
+            self.recorder.close()
+            self._control.set(**self._recording())
+        if self._writer is None:
+            return
+        if self._source.lossless and self._published:
+            self._control.wait_acknowledged(self._published)
+        self._writer.end()
+        self._writer.close(unlink=False)
+        self._writer = None
+
+    def abandon(self) -> None:
+        """Removes the ring, as when the agent has exited, unless the next worker resumes a file."""
+        if self.recorder is not None:
+            self.recorder.close(STOP_GRACE / 2)
+        if self._public is not None:
+            self._public.close()
+        if self._writer is not None:
+            with contextlib.suppress(RingError):
+                self._writer.close(unlink=self._source.live or self._control.is_dismissed())
+            self._writer = None
+
+
+def _properties(
+    picture: DecodedPicture, capture_ns: int, rate: float, *, planar: bool
+) -> FrameProperties:
+    """Describes *picture* as I420 if *planar* and it has that form, and otherwise as BGR."""
+    planar = planar and picture.write_i420 is not None
+    return FrameProperties(
+        width=picture.width,
+        height=picture.height,
+        format=PixelFormat.I420 if planar else PixelFormat.BGR,
+        stride=luma_row_bytes(picture.width) if planar else row_bytes(picture.width),
+        capture_mono_ns=capture_ns,
+        capture_utc_ns=capture_ns + time.time_ns() - time.monotonic_ns(),
+        colour_space=picture.colour_space,
+        colour_range=picture.colour_range,
+        frame_rate=rate,
+        qp=picture.qp,
+    )

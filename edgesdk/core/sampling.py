@@ -1,0 +1,79 @@
+"""The rule by which frames are sampled. Pure.
+
+The ``sample`` operator and the capture worker both apply it. A frame that is not picked leaves a
+sampler unchanged, so the operator picks the same frames whether or not the worker has already left
+out the others.
+"""
+
+from __future__ import annotations
+
+import math
+
+_EARLY = 0.05  # of a period
+_NO_KEYFRAME_NS = 1 << 62
+
+
+def keyframes_suffice(interval_ns: int, fps: float) -> bool:
+    """Returns whether keyframes that are *interval_ns* apart can supply *fps* frames per second."""
+    return interval_ns * fps <= 1e9 * (1 + _EARLY)
+
+
+class KeyframeClock:
+    """Measures the keyframe interval of a stream. It must see every keyframe, in display order."""
+
+    def __init__(self) -> None:
+        self._incarnation: int | None = None
+        self._keyframe_ns: int | None = None
+        self._interval_ns = 0
+
+    def see(self, capture_ns: int, incarnation: int, *, key: bool) -> int:
+        """Returns 0 for a keyframe. For another frame it returns the last interval between
+        keyframes or the time since the last one, whichever is longer."""
+        if incarnation != self._incarnation:
+            self._incarnation, self._keyframe_ns, self._interval_ns = incarnation, None, 0
+        if key:
+            if self._keyframe_ns is not None:
+                self._interval_ns = capture_ns - self._keyframe_ns
+            self._keyframe_ns = capture_ns
+            return 0
+        if self._keyframe_ns is None:
+            return _NO_KEYFRAME_NS
+        return max(1, self._interval_ns, capture_ns - self._keyframe_ns)
+
+
+class RateSampler:
+    """Picks the first frame at or after each k/*fps* seconds.
+
+    The choice depends only on timestamps, not on when sampling started, so equal rates select the
+    same frames. A frame may be early by up to a twentieth of the period. If the camera reports at
+    most *fps*, every frame is picked, because timestamp jitter would otherwise put two frames into
+    one period and none into the next. With *keyframes*, other frames are not eligible while
+    keyframes are frequent enough.
+    """
+
+    def __init__(self, fps: float, *, keyframes: bool = False) -> None:
+        self._fps, self._keyframes = fps, keyframes
+        self._last: int | None = None
+        self._incarnation: int | None = None
+
+    def wants(self, time_ns: int, incarnation: int, frame_rate: float, interval_ns: int) -> bool:
+        """Returns whether a frame is due; call :meth:`picked` if it is then used.
+
+        *time_ns* counts from the stream's origin, *frame_rate* is the camera's (0 if unknown), and
+        *interval_ns* is the result of :meth:`KeyframeClock.see`.
+        """
+        if self._keyframes and interval_ns and keyframes_suffice(interval_ns, self._fps):
+            return False
+        if self._last is None or incarnation != self._incarnation:
+            return True
+        # Jitter may move a timestamp back by one period. A larger jump (another machine's frames in
+        # the same ring) restarts sampling.
+        served = self._last - 1 <= self._period(time_ns) <= self._last
+        return not served or 0 < frame_rate <= self._fps * 1.01
+
+    def picked(self, time_ns: int, incarnation: int) -> None:
+        """Records that the frame at *time_ns* serves its period."""
+        self._last, self._incarnation = self._period(time_ns), incarnation
+
+    def _period(self, time_ns: int) -> int:
+        return math.floor((time_ns * self._fps) / 1e9 + _EARLY)

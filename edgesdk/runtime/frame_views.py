@@ -1,0 +1,104 @@
+"""Turns the frames of a ring into views, and keeps held frames from filling a small ring."""
+
+from __future__ import annotations
+
+import weakref
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.jpeg import read_header
+from edgesdk.core.frames import Frame, PixelFormat
+from edgesdk.core.yuv import YuvImage
+from edgesdk.errors import CaptureError, RingInvalid
+from edgesdk.graph.frames import Colour, FrameView
+
+_COLOURS: dict[PixelFormat, Colour] = {
+    PixelFormat.BGR: "BGR",
+    PixelFormat.RGB: "RGB",
+    PixelFormat.GRAY: "GRAY",
+}
+
+
+class HeldFrames:
+    """Lets a pipeline hold up to *limit* frames of a ring that has fewer slots.
+
+    Frames stay in the ring while it has room. Beyond that they are copied, so /dev/shm holds what a
+    camera usually needs, and bursts use ordinary memory. Owned by the dispatcher.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._in_ring_max: int | None = None
+        self._in_ring: list[weakref.ref[NDArray[np.uint8]]] = []
+        self._copies: list[weakref.ref[NDArray[np.uint8]]] = []
+
+    def fit(self, max_holds: int | None) -> None:
+        """Adapts to a ring that allows *max_holds*. With None, frames are never copied."""
+        # One hold stays free, to take the next frame.
+        fits = max_holds is None or max_holds >= self._limit
+        self._in_ring_max = None if max_holds is None or fits else max_holds - 1
+
+    @property
+    def is_full(self) -> bool:
+        """Returns whether the limit was reached when :meth:`room` was last called."""
+        return len(self._in_ring) + len(self._copies) >= self._limit
+
+    def room(self) -> int:
+        """Returns how many more frames may be held."""
+        self._in_ring = [one for one in self._in_ring if one() is not None]
+        self._copies = [one for one in self._copies if one() is not None]
+        return self._limit - len(self._in_ring) - len(self._copies)
+
+    def keep(self, frame: Frame) -> Frame:
+        """Returns *frame*, after moving it out of the ring if the ring has no room for it."""
+        if self._in_ring_max is not None:
+            if len(self._in_ring) < self._in_ring_max:
+                self._in_ring.append(weakref.ref(frame.data))
+            else:
+                frame.detach()
+                self._copies.append(weakref.ref(frame.data))
+        return frame
+
+
+def view_of(frame: Frame, max_pixels: int) -> FrameView:
+    """Returns a view of *frame*. Only JPEG is decoded at once; YUV is converted on demand.
+
+    Raises RingInvalid if its properties do not match its data, and CaptureError for a JPEG that is
+    damaged or has more than *max_pixels*.
+    """
+    found = frame.properties
+    if found.format in _COLOURS:
+        return FrameView(frame.pixels(), _COLOURS[found.format])
+    if found.format is PixelFormat.JPEG:
+        return FrameView(_decoded(frame.data, max_pixels))
+    try:
+        if not (0 < found.width <= found.stride and found.height):
+            raise ValueError("no pixels, or overlapping rows")
+        planes = YuvImage.from_buffer(
+            frame.data,
+            found.width,
+            found.height,
+            found.stride,
+            nv12=found.format is PixelFormat.NV12,
+            colour_space=found.colour_space,
+            colour_range=found.colour_range,
+        )
+    except (ValueError, TypeError):
+        raise RingInvalid(
+            f"frame {frame.sequence}: {frame.data.nbytes} bytes do not match {found.width}x"
+            f"{found.height} {found.format.name} with {found.stride} bytes per row"
+        ) from None
+    return FrameView.of_planes(planes)
+
+
+def _decoded(data: NDArray[np.uint8], max_pixels: int) -> NDArray[np.uint8]:
+    import cv2
+
+    header = read_header(data.tobytes())
+    if header.width * header.height > max_pixels:
+        raise CaptureError(f"a JPEG of {header.width}x{header.height} is larger than allowed")
+    decoded = cv2.imdecode(data, cv2.IMREAD_COLOR)
+    if decoded is None:
+        raise CaptureError("the JPEG cannot be decoded")
+    return np.asarray(decoded, np.uint8)
