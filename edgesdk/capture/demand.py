@@ -1,6 +1,6 @@
 """Describes which frames a node needs from a capture worker, and the ring that carries them.
 
-A worker with a :class:`Demand` publishes only those frames, as I420 where possible, in a ring that
+A worker with a :class:`FrameDemand` publishes only those frames, as I420 where possible, in a ring that
 is private to the node. The ring numbers only the frames that it carries, so each frame ends with a
 :class:`FrameTag`.
 """
@@ -16,7 +16,15 @@ from numpy.typing import NDArray
 
 from edgesdk.core.sampling import RateSampler, keyframes_suffice
 
-__all__ = ["TAG_BYTES", "Demand", "FramePicker", "FrameTag", "Rate", "private_ring", "ring_slots"]
+__all__ = [
+    "TAG_BYTES",
+    "FrameDemand",
+    "FramePicker",
+    "FrameTag",
+    "Rate",
+    "private_ring",
+    "ring_slots",
+]
 
 _TAG = struct.Struct("<Qqq")
 TAG_BYTES = _TAG.size
@@ -32,7 +40,7 @@ class Rate(msgspec.Struct, frozen=True):
     keyframes: bool = False
 
 
-class Demand(msgspec.Struct, frozen=True, kw_only=True):
+class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
     """The frames that a worker publishes: those that any of *rates* picks, or all if it is None.
 
     With *bgr*, every frame is also published as BGR in the camera's public ring.
@@ -73,13 +81,13 @@ def ring_slots(wanted: int, least: int, slot_bytes: int, pixels: int) -> int:
 
 
 class FramePicker:
-    """Applies a :class:`Demand` to the frames of one camera. Pure."""
+    """Applies a :class:`FrameDemand` to the frames of one camera. Pure."""
 
     def __init__(self) -> None:
-        self._demand = Demand()
+        self._demand = FrameDemand()
         self._samplers: dict[Rate, RateSampler] = {}
 
-    def follow(self, demand: Demand) -> None:
+    def follow(self, demand: FrameDemand) -> None:
         """Switches to *demand*. Rates that remain keep their state, as their operators do."""
         if demand is not self._demand:
             self._demand, known = demand, self._samplers

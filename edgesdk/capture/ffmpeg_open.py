@@ -173,7 +173,9 @@ _ADVICE = {
 }
 
 
-def capture_error(source: Source, error: Any, since: float, log: Sequence[str] = ()) -> CaptureError:
+def capture_error(
+    source: Source, error: Any, since: float, log: Sequence[str] = ()
+) -> CaptureError:
     """Converts FFmpeg's error, whose text includes the URL and password, to an edgesdk error.
 
     *log* holds FFmpeg's log of an RTSP camera's responses.

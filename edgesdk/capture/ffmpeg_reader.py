@@ -402,7 +402,8 @@ class FFmpegReader:
         self._source.refuse_bomb(frame.width, frame.height)
         picture = self._converter.picture(frame, aspect=self._pixel_aspect(), qp=qp)
         self._size = picture.width, picture.height
-        place = picture.recorded = frame.opaque
+        picture.recorded = frame.opaque
+        place = picture.recorded
         # Reprocessing reads the recording's flag, and must pick the same frames.
         picture.key = bool(frame.key_frame if place is None else place.key)
         return picture
@@ -480,7 +481,9 @@ def _strict_decoder(context: VideoCodecContext) -> VideoCodecContext:
     return cast("VideoCodecContext", strict)
 
 
-def _prepare(source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext) -> None:
+def _prepare(
+    source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext
+) -> None:
     """Sets a decoder of *source* up, before it is opened."""
     context.options = {
         "max_pixels": str(source.max_pixels),
@@ -498,5 +501,3 @@ def _nanoseconds(units: int | None, base: Any) -> int | None:
     if units is None or base is None:
         return None
     return int(units * base.numerator * SECOND // base.denominator)
-
-

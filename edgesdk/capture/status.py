@@ -7,7 +7,7 @@ from enum import Enum
 import msgspec
 
 from edgesdk import deprecated
-from edgesdk.capture.demand import Demand
+from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.source import Source
 
 __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
@@ -89,7 +89,7 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to record only, without decoding or a ring."""
     incarnations_before: int = 0
     """The offset that results add to the ring's epochs."""
-    demand: Demand | None = None
+    demand: FrameDemand | None = None
     """The frames to publish in the private ring. None publishes all as BGR in :attr:`ring`."""
     min_slots: int = 0
     """The slots that the private ring has however large the frames are."""

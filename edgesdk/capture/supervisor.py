@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.clock import Backoff
-from edgesdk.capture.demand import Demand, Rate, private_ring
+from edgesdk.capture.demand import FrameDemand, Rate, private_ring
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.source import Kind, Source
@@ -47,8 +47,8 @@ TELL_SECONDS = 60.0
 class _Camera:
     """The supervisor's state of one camera.
 
-    Only the supervisor's thread modifies it, except for ``acknowledged``, ``demand`` and ``listener``,
-    which the reader sets. *sent* is the demand that the worker has.
+    Only the supervisor's thread modifies it, except for ``acknowledged``, ``demand`` and
+    ``listener``, which the reader sets. *sent* is the demand that the worker has.
     *base* is the ring's sequence number before this camera's first frame, or None until that frame.
     *before* is the status when the current worker started, because each worker counts from zero.
     *trouble* is the last logged problem, which is logged again at *tell_trouble_at*. *troubled* is
@@ -75,8 +75,8 @@ class _Camera:
     troubled: bool = False
     base: int | None = None
     acknowledged: int = 0
-    demand: Demand | None = None
-    sent: Demand | None = None
+    demand: FrameDemand | None = None
+    sent: FrameDemand | None = None
     origin_ns: int = 0
     listener: Callable[[], object] | None = None
 
@@ -132,7 +132,7 @@ class CaptureSupervisor:
         record: str = "",
         incarnations_before: int = 0,
         copy: bool = False,
-        demand: Demand | None = None,
+        demand: FrameDemand | None = None,
         min_slots: int = 0,
     ) -> None:
         """Starts reading *source* into the ring *ring*, and returns immediately.

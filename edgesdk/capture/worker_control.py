@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.capture.demand import Demand
+from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.picture import Reader
 from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
 
@@ -163,7 +163,7 @@ class WorkerControl(threading.Thread):
                 self._dismissed = True
                 self.stop()
             elif word == b"demand":
-                self.demand = msgspec.json.decode(value, type=Demand)
+                self.demand = msgspec.json.decode(value, type=FrameDemand)
             elif word == b"ack":
                 with self._changed:
                     self._acknowledged = max(self._acknowledged, int(value))

@@ -73,12 +73,13 @@ class Application(Generic[Returned]):
         weight: float = 1.0,
         cameras: tuple[str, ...] | None = None,
         rate: float | None = None,
+        keyframes: bool = False,
         exact: bool = False,
         accuracy: float = 1.0,
     ) -> None:
         self.function = function
         self.rate = rate
-        self.keyframes = False
+        self.keyframes = keyframes
         self.exact = exact
         self.accuracy = accuracy
         self.name = name

@@ -214,6 +214,7 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
         cameras=application.cameras,
         place=application.place,
         rate=application.rate,
+        keyframes=application.keyframes,
     )
 
 

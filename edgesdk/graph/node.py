@@ -36,6 +36,7 @@ class Build:
     sinks: list[DeclaredSink] = field(default_factory=list)
     entered: list[str] = field(default_factory=list)  # applications whose functions are running
     pace: float = 1.0  # the factor applied to each sample's rate
+    keyframes: bool = False  # whether each sample prefers keyframes
     rates: list[float] = field(default_factory=list)  # the sample rates as written
 
     def __str__(self) -> str:

@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 
 from edgesdk.capture import CaptureSupervisor, parse_source
-from edgesdk.capture.demand import Demand
+from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.recorder import video_name
 from edgesdk.capture.recording_reader import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.errors import UsageError, WireError
@@ -179,7 +179,9 @@ class FillServer:
             dispatcher = FrameDispatcher(lambda: [feed], look)
             stack.callback(dispatcher.stop, 1.0)
             services.post = dispatcher.post
-            supervisor.add(request.camera, source, ring=shm_name(), slots=slots, demand=Demand())
+            supervisor.add(
+                request.camera, source, ring=shm_name(), slots=slots, demand=FrameDemand()
+            )
             dispatcher.start()
             until = time.monotonic() + _SECONDS
             while not finished.wait(_LOOK_SECONDS) and time.monotonic() < until:

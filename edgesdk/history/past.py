@@ -188,7 +188,9 @@ class _Selection:
                         )
                         rows = _quick_ones(rows, values) if self._quick else rows
                         tell((begin - start_ns) / (end_ns - start_ns))
-                        needed = self._needed(graph, rows, values, asks, keyframes, all_stored=known)
+                        needed = self._needed(
+                            graph, rows, values, asks, keyframes, all_stored=known
+                        )
                         out.write(needed.tobytes())
             except _GateNotStored:
                 continue
@@ -236,7 +238,7 @@ class _Selection:
         samplers = [s.planned.params for s in graph.stages.values() if s.planned.kind == "sample"]
         # Among another sampler's frames, the run must measure the same keyframe intervals.
         measures = len(samplers) > 1 and any(params.get("keyframes") for params in samplers)
-        timing = rows["key"] & ~needed & measures
+        timing: NDArray[np.bool_] = rows["key"] & ~needed & measures
         if all_stored and not self._complete and not self._quick:
             # Incarnations are spaced apart, so that frames after a restart are not neighbours of
             # those before.
@@ -250,7 +252,7 @@ class _Selection:
             self.left_out += int(left_out.sum())
             needed &= ~left_out
             rows["decode"] |= timing & left_out.any()  # it may be picked in place of one
-        return rows[needed | timing]
+        return np.asarray(rows[needed | timing])
 
 
 def _gaps(seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:

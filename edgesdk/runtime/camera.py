@@ -43,10 +43,10 @@ class CameraFeed:
     """Reads one camera's frames from its ring into its pipeline, and reports lost frames.
 
     *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
-    restarts. *frames* limits the number of frames, and *max_held* those whose pixels are held beyond
-    the capacity of a private ring. Until *waits_until_ns*, frames are skipped and
-    not counted, because operator state is being transferred from another node (see :meth:`claim`).
-    All methods except the properties and :meth:`watch` run on the dispatcher.
+    restarts. *frames* limits the number of frames, and *max_held* the number whose pixels are held.
+    Until *waits_until_ns*, frames are skipped and not counted, because operator state is being
+    transferred from another node (see :meth:`claim`). All methods except the properties and
+    :meth:`watch` run on the dispatcher.
     """
 
     def __init__(
@@ -174,7 +174,10 @@ class CameraFeed:
                 self._supervisor.acknowledge(self.name, taken[-1].sequence)
         for frame in taken:
             if waiting:
-                self._last, self._sequence = (frame.epoch, frame.sequence), self._tag(frame).sequence
+                self._last, self._sequence = (
+                    (frame.epoch, frame.sequence),
+                    self._tag(frame).sequence,
+                )
             else:
                 self._take(frame)
         full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN

@@ -25,9 +25,8 @@ _LOOK_S = 0.05
 class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
-    *sweep* is called with the current time after each poll of the cameras that are due. ``swept_ns`` is the time
-    of the last sweep. A sweep follows within 20 ms of any event, and otherwise as the cameras
-    require: once per second while all are idle.
+    *sweep* is called with the current time within 20 ms of any event, and otherwise as often as the
+    cameras require: once per second while all are idle. ``swept_ns`` is the time of the last sweep.
     """
 
     def __init__(

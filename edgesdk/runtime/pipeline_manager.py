@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
-from edgesdk.capture.demand import Demand
+from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.source import Kind
 from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
@@ -214,7 +214,7 @@ class PipelineManager:
             keeps_pixels=pipeline.keep_pixels or diff.spec.config.web.listen is not None,
             spare=_SPARE_SLOTS if self._standing else 0,
         )
-        demand = Demand(rates=rates_needed(source, pipeline.graph))
+        demand = FrameDemand(rates=rates_needed(source, pipeline.graph))
         feed = CameraFeed(
             camera,
             source,
@@ -230,7 +230,15 @@ class PipelineManager:
             self._store.open_ring(camera, source.location, feed.epoch_of)
         return feed
 
-    def _capture(self, spec: NodeSpec, camera: str, *, slots: int = 4, copy: bool = False, demand: Demand | None = None) -> int:
+    def _capture(
+        self,
+        spec: NodeSpec,
+        camera: str,
+        *,
+        slots: int = 4,
+        copy: bool = False,
+        demand: FrameDemand | None = None,
+    ) -> int:
         """Starts capturing *camera*, and returns its last earlier incarnation."""
         history, before = self._inference.history, self._store.incarnations.get(camera, 0)
         if history is not None:  # the disk may hold incarnations that the journal lacks
