@@ -158,7 +158,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         uri: The source, such as ``"rtsp://host/stream"``. It may contain credentials, so log it
             only through ``redact``.
         queue: Frames that may wait for each model. 1 keeps only the latest.
-        slots: Minimum number of frames in the camera's shared-memory ring.
+        slots: Above 4, the minimum number of frames in the camera's shared-memory ring.
         frames: How far its frames may be offloaded: ``"node"``, ``"site"`` or ``"cluster"``.
         keep: Retention period of its video and model outputs in ``[history]``, such as ``"7d"``.
             Default: no recording.
@@ -201,6 +201,7 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         weight: Its share of the accelerators under overload, relative to other applications.
         exact: Offload raw frames only, and only to peers with the same variant and runtime.
         fps: Frames per second to analyse.
+        keyframes: With ``fps``: sample keyframes where they are frequent enough, to save decoding.
         accuracy: Below 1, allows graceful degradation down to this share of full accuracy.
     """
 
@@ -231,6 +232,7 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: (
         Annotated[float, Meta(gt=0, le=1, description="a share above 0, such as 0.8")] | None
     ) = None
+    keyframes: Flag = False
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,8 +1,8 @@
 """Describes which frames a node needs from a capture worker, and the ring that carries them.
 
-A worker with a :class:`FrameDemand` publishes only those frames, as I420 where possible, in a ring that
-is private to the node. The ring numbers only the frames that it carries, so each frame ends with a
-:class:`FrameTag`.
+A worker with a :class:`FrameDemand` publishes only those frames, as I420 where possible, in a ring
+that is private to the node. The ring numbers only the frames that it carries, so each frame ends
+with a :class:`FrameTag`.
 """
 
 from __future__ import annotations

@@ -67,12 +67,17 @@ class JobProcess:
     def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
         """Writes the configuration. *cameras*: URIs (with passwords) by id."""
         self._copy_script(program)
+        # A job that an earlier release began has no marker, and so keeps its operator ids.
+        marker = self.folder / "keyframes"
+        if not self._process.config.exists():
+            marker.touch()
+        app = ApplicationConfig(app=program.address, fps=fps, keyframes=marker.exists())
         self._process.configure(
             Config(
                 node=NodeConfig(name=f"job-{self.folder.name}", state="state"),
                 # The portal's accounts decide who sees these cameras.
                 web=WebConfig(listen=ListenAddress("127.0.0.1:0"), require_token=True),
-                apps={program.name: ApplicationConfig(app=program.address, fps=fps)},
+                apps={program.name: app},
                 cameras={f"c{camera}": CameraConfig(uri=uri) for camera, uri in cameras.items()},
             )
         )

@@ -417,7 +417,7 @@ class Node(DeprecatedNodeMembers):
 
     @property
     def seconds_silent(self) -> float:
-        """Returns the seconds since the dispatcher's last heartbeat, normally fifty per second."""
+        """Returns the seconds since the dispatcher's last heartbeat, at least one per second."""
         if not self._started_ns:
             return 0.0
         return (time.monotonic_ns() - max(self.dispatcher.swept_ns, self._started_ns)) / 1e9
@@ -528,6 +528,7 @@ class Node(DeprecatedNodeMembers):
         self.inference.note_sources(diff.spec.sources, diff.begin)
         self.pipeline_manager.switch(diff, awaiting)
         self.spec, self.plan = diff.spec, diff.plan
+        self.previews.resume(diff.begin)
 
     def _sweep(self, now_ns: int) -> None:
         """Acknowledges delivered records and checks whether the run is complete."""
@@ -560,3 +561,4 @@ class Node(DeprecatedNodeMembers):
         feed = self.feeds.get(camera)
         if feed is not None:
             feed.pipeline.keep_pixels = keep or bool(self.inference.observers)
+            feed.watch(keep)

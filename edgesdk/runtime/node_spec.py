@@ -142,7 +142,12 @@ def _configured(name: str, entry: ApplicationConfig) -> Application[Any]:
         exact=found.exact if entry.exact is None else entry.exact,
         accuracy=found.accuracy if entry.accuracy is None else entry.accuracy,
     )
-    return named if entry.fps is None else named.at_rate(entry.fps)
+    if entry.keyframes and entry.fps is None:
+        raise UsageError(
+            f"[apps.{name}] has keyframes = true but no fps; set fps, or write "
+            "sample(fps=..., keyframes=True) in the application"
+        )
+    return named if entry.fps is None else named.at_rate(entry.fps, keyframes=entry.keyframes)
 
 
 @dataclass(frozen=True, eq=False)

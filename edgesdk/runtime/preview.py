@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -132,8 +132,14 @@ class Previews:
         picture = LivePicture(partial(self._forget, camera))
         with self._lock:
             self._pictures.setdefault(camera, set()).add(picture)
-        self._keep(camera, True)
+            self._keep(camera, True)
         return picture
+
+    def resume(self, cameras: Iterable[str]) -> None:
+        """Asks again for the pixels of those reopened *cameras* that have a preview."""
+        with self._lock:
+            for camera in self._pictures.keys() & cameras:
+                self._keep(camera, True)
 
     def _forget(self, camera: str, picture: LivePicture) -> None:
         with self._lock:
@@ -142,7 +148,7 @@ class Previews:
             if left:
                 return
             self._pictures.pop(camera, None)
-        self._keep(camera, False)
+            self._keep(camera, False)
 
     def show(
         self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
