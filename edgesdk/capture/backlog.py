@@ -48,10 +48,14 @@ class Backlog:
         """The first packet in display order that :meth:`add` has not returned yet."""
         return self._waiting[0][2] if self._waiting else None
 
-    def add(self, held: HeldPacket) -> HeldPacket | None:
-        """Adds a packet in decoding order. Returns the one that is displayed next, if known."""
+    def keep(self, held: HeldPacket) -> None:
+        """Adds a packet whose frame is decoded anyway, because later frames may refer to it."""
         self._held.append(held)
         self._bytes += held.packet.size
+
+    def add(self, held: HeldPacket) -> HeldPacket | None:
+        """Adds a packet in decoding order. Returns the one that is displayed next, if known."""
+        self.keep(held)
         if self.depth:
             self._added += 1
             heapq.heappush(self._waiting, (held.pts or 0, self._added, held))

@@ -77,7 +77,7 @@ def ring_slots(wanted: int, least: int, slot_bytes: int, pixels: int) -> int:
     The node copies the frames that it must hold beyond the ring's capacity.
     """
     budget = max(_RING_BYTES, _USUAL_SLOTS * pixels * 3 // 2 * 21 // 20)  # 5 % for row padding
-    return max(_MIN_SLOTS, least, min(wanted, budget // slot_bytes))
+    return max(_MIN_SLOTS, min(wanted, max(least, budget // slot_bytes)))
 
 
 class FramePicker:

@@ -90,6 +90,8 @@ class FFmpegReader:
         # Packets minus frames since the last keyframe; None before the first.
         self._lag: int | None = None
         self._backlog: Backlog | None = None
+        # The GOP before deferring begins, to which the leading frames of an open GOP refer.
+        self._lead_in: Backlog | None = None
         # After catching up: frames still to be yielded, and the timestamp before which all were.
         self._caught_up: list[VideoFrame] = []
         self._resume_pts: int | None = None
@@ -226,6 +228,10 @@ class FFmpegReader:
     def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedPicture]:
         if self._backlog is not None:
             yield from self._pictures(self._catch_up(self._backlog, self._backlog.upcoming), now)
+        if self._lead_in is not None and _can_hold(self._lead_in, packet):
+            self._lead_in.keep(self._held(packet, lost))
+        else:
+            self._lead_in = None
         frames = self._decode(packet, lost)
         self._cut += packet.is_discard
         if self._lag is not None:
@@ -253,22 +259,30 @@ class FFmpegReader:
         """Starts deferring at a keyframe, if that is wanted and the last GOP showed it to be safe:
         one packet per frame, and no decoder delay beyond the stream's reordering."""
         lag, self._lag = self._lag, 0
+        lead_in, self._lead_in = self._lead_in, None
         if lag is None or self._codec not in _DEFERRABLE or not self._defer():
             return
         depth: int = getattr(self._stream.codec_context, "reorder_depth", -1)
         prompt = self._decoder.name == SOFTWARE and (self._source.live or self._source.threads == 1)
-        if prompt and lag <= depth and self._size != (0, 0):
+        if not prompt or lag > depth or self._size == (0, 0):
+            return
+        if depth and lead_in is None:
+            self._lead_in = Backlog(depth)
+        else:
             yield from self._pictures(self._decoder.drain(), now)
-            self._backlog = Backlog(depth)
+            self._backlog = lead_in or Backlog(depth)
+
+    def _held(self, packet: Packet[Any], lost: bool) -> HeldPacket:
+        if self._recorder is None:
+            return HeldPacket(packet, packet.pts, packet.is_keyframe, lost, None)
+        return HeldPacket(_copy(packet), packet.pts, packet.is_keyframe, lost, packet.opaque)
 
     def _hold(
         self, backlog: Backlog, packet: Packet[Any], lost: bool, now: int
     ) -> Iterator[DecodedPicture]:
-        held = HeldPacket(packet, packet.pts, packet.is_keyframe, lost, None)
+        shown = backlog.add(self._held(packet, lost))
         if self._recorder is not None:
-            held.packet, held.place = _copy(packet), packet.opaque
             self._recorder.write(packet)
-        shown = backlog.add(held)
         if shown is None:
             return
         self._frames += 1
