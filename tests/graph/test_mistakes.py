@@ -17,7 +17,7 @@ MISTAKES = {
         "gate(treshold=0.1): unknown parameter 'treshold'; did you mean 'threshold'? "
         "it takes threshold, hold, sensitivity, adapt, every, zone"
     ),
-    "camera.sample()": "sample: needs fps=; it takes fps",
+    "camera.sample()": "sample: needs fps=; it takes fps, keyframes",
     "camera.gate(0.1)": (
         "gate(0.1): pass parameters by name; "
         "it takes threshold, hold, sensitivity, adapt, every, zone"

@@ -86,6 +86,28 @@ def test_what_live_runs_have_covered_is_answered_without_inference_and_equal(
     assert without_times(past) == without_times(live)
 
 
+@pytest.mark.parametrize("other_fps", [None, 0.7])
+def test_a_run_on_keyframes_is_recorded_whole_and_its_values_are_reused(
+    keep: Keep, cards: Cards, tmp_path: Path, other_fps: float | None
+) -> None:
+    @edge.app(deadline="5s")
+    def seldom(camera: edge.Camera) -> dict[str, object]:
+        found = {"keys": camera.sample(fps=0.8, keyframes=True).detect(cards.cells)}
+        if other_fps:
+            found["other"] = camera.sample(fps=other_fps).detect(cards.cells)
+        return dict(found)
+
+    live = keep(seldom)
+    assert [r["sequence"] for r in live if "keys" in r["outputs"]] == [1, 21, 31]
+    past, inferred = ask(tmp_path / "past", seldom)
+    assert inferred == {}
+    assert without_times(past) == without_times(live)
+    every = walkers(cards.cells, 0.5).at_rate(10)
+    assert [r["outputs"] for r in ask(tmp_path / "past", every)[0]] == [
+        r["outputs"] for r in keep(every, history=False)
+    ]
+
+
 def test_another_threshold_needs_no_inference_and_gives_what_a_run_of_its_own_gives(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
