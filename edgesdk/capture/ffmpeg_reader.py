@@ -330,16 +330,12 @@ class FFmpegReader:
 
         packets = self._container.demux(self._stream)
         try:
-            if self._source.kind is not Kind.RTSP or self._source.transport == "tcp":
-                for packet in packets:
-                    yield packet, False
-                return
             while True:
-                with listening(True) as log:
-                    found = next(packets, None)
-                if found is None:
+                with listening(self._source.kind is Kind.RTSP) as log:
+                    packet = next(packets, None)
+                if packet is None:
                     return
-                yield found, any(line.startswith(_LOST) for *_, line in log)
+                yield packet, any(line.startswith(_LOST) for *_, line in log)
         except av.error.InvalidDataError:
             # The demuxer failed on a damaged file, but the frames buffered in the decoder are
             # valid.
