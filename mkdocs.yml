@@ -94,6 +94,7 @@ nav:
       - contract.md
   - Project:
       - architecture.md
+      - Kernels: kernels.md
       - benchmarks.md
       - simulator.md
       - repository/CONTRIBUTING.md

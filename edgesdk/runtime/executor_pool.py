@@ -6,6 +6,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from edgesdk.balance.interface import Reach
 from edgesdk.core.sched import SchedulerFull
@@ -17,7 +18,9 @@ from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline_stages import Stage, StageGraph
 from edgesdk.runtime.request import MAX_GROUP, LocalQueue, Outcome, Request, Runnable, Terms
-from edgesdk.runtime.user_operators import OperatorRegistry
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.user_operators import OperatorRegistry
 
 _CROPS_WAITING = 64
 NO_STREAM = -1

@@ -52,7 +52,7 @@ def test_an_overloaded_member_without_peers_reserves_and_copies_nothing(
     (tmp_path / "app.py").write_text(APPLICATION.format(deadline="20s", card=cards.cells, more=""))
     config = parse_config(CONFIG.format(bundle=bundle, port=free_port()), directory=tmp_path)
     member = Member(config.cluster, Credentials.load(bundle))
-    with Node(config=config, member=member) as node:
+    with Node(config=config, member=member):
 
         def both_served_under_overload():
             status = member.status()
