@@ -91,11 +91,12 @@ class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
     Each stream requires ``needs + fps * needs_per_fps``, or the amounts predicted by *profile*.
     *evidence* and *source* state where the figures come from; a profile has its own. Applying the
     plan also requires *app*, the application to run, and *cameras*, which maps *count* names to
-    URIs.
+    URIs. With *keyframes*, the application samples keyframes where they suffice for *fps*.
     """
 
     count: Count
     fps: Positive | None = None
+    keyframes: bool = False
     program: Text = ""
     app: Text = ""
     cameras: dict[Name, Words] = {}

@@ -164,7 +164,14 @@ class JobCluster:
                 ),
             ),
             [
-                ManagedStream(job.name, f"{job.name}.{camera}", uri, job.address, job.fps)
+                ManagedStream(
+                    job.name,
+                    f"{job.name}.{camera}",
+                    uri,
+                    job.address,
+                    job.fps,
+                    keyframes=job.keyframes,
+                )
                 for job in jobs
                 for camera, uri in job.cameras.items()
             ],
@@ -198,6 +205,7 @@ class ClusterJob(JobProcess):
         self.name = f"{_PREFIX}{folder.name}"
         self.need = need
         self.address, self.program, self.fps = "", "", 0.0
+        self.keyframes = False
         self.cameras: Mapping[str, str] = {}
         self.nodes: Mapping[str, str] = {}
         """The node of each camera, by its name."""
@@ -212,7 +220,7 @@ class ClusterJob(JobProcess):
         self._copy_script(program)
         script = program.script is not None
         self.address = f"{self.folder}/{program.address}" if script else program.address
-        self.program, self.fps = program.name, fps
+        self.program, self.fps, self.keyframes = program.name, fps, self._samples_keyframes()
         self.cameras = {f"c{camera}": uri for camera, uri in cameras.items()}
 
     def start(self, seconds: float) -> None:

@@ -172,6 +172,8 @@ def plan_text(
         "loads": [program],
         "cameras": dict(cameras or {}),
     }
+    if app:
+        stream["keyframes"] = True
     load = {"needs": {"memory": round(need.base_memory, 6)}}
     return tomlkit.dumps({"loads": {program: load}, "streams": {program: stream}})
 

@@ -67,11 +67,7 @@ class JobProcess:
     def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
         """Writes the configuration. *cameras*: URIs (with passwords) by id."""
         self._copy_script(program)
-        # A job that an earlier release began has no marker, and so keeps its operator ids.
-        marker = self.folder / "keyframes"
-        if not self._process.config.exists():
-            marker.touch()
-        app = ApplicationConfig(app=program.address, fps=fps, keyframes=marker.exists())
+        app = ApplicationConfig(app=program.address, fps=fps, keyframes=self._samples_keyframes())
         self._process.configure(
             Config(
                 node=NodeConfig(name=f"job-{self.folder.name}", state="state"),
@@ -90,6 +86,14 @@ class JobProcess:
     def start(self, seconds: float) -> None:
         """Starts the process, which ends by itself after *seconds* of analysis."""
         self._process.start(self.command(seconds), outlives=True)
+
+    def _samples_keyframes(self) -> bool:
+        """Marks a new job as sampling keyframes, and returns whether this job does. One that an
+        earlier release began has no marker, and so keeps its operator ids."""
+        marker = self.folder / "keyframes"
+        if not (self._process.config.exists() or self.results.exists()):
+            marker.touch()
+        return marker.exists()
 
     def _copy_script(self, program: Program) -> None:
         """Makes the folder. A script that is uploaded later does not change the job."""

@@ -91,6 +91,8 @@ class FleetAssigner:
         for s in slots:
             stream = self._streams[s]
             rate = {"fps": stream.fps} if stream.fps else {}
+            if stream.fps and stream.keyframes:
+                rate["keyframes"] = True  # earlier releases ignore it
             app = apps.setdefault(stream.klass, {"app": stream.app, "cameras": [], **rate})
             app["cameras"].append(stream.camera)
         found = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}

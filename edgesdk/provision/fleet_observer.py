@@ -174,6 +174,7 @@ class ManagedStream:
     fps: float
     pixels: int = 0
     stateless: bool = True
+    keyframes: bool = False
 
     @property
     def name(self) -> str:

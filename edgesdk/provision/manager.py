@@ -63,6 +63,7 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
                     fps=entry.fps or 0.0,
                     pixels=int(width) * int(height),
                     stateless=all(p.role != "stateful" for p in plan.operators),
+                    keyframes=entry.keyframes,
                 )
             )
     return found
