@@ -25,7 +25,7 @@ __all__ = ["Publisher"]
 
 SECOND = 1_000_000_000
 # Frames that are not published update the status only this often.
-_TELL_NS = SECOND // 4
+_TELL_NS = SECOND // 8
 # Frames over which the rate is measured, and the time that they may span.
 RATE_FRAMES = 32
 RATE_SPAN_NS = 5 * SECOND

@@ -28,7 +28,7 @@ _TAKE = 4
 # A camera is polled when its ring signals, its frames make progress or its state changes. These
 # intervals cover what has no signal: deadlines while frames are in flight, and else its counters.
 BUSY_POLL_NS = 20_000_000
-IDLE_POLL_NS = 1_000_000_000
+IDLE_POLL_NS = 500_000_000
 # An unread ring retains only its newest frame or two, so a missing ring is polled frequently at
 # first. Polling slows down once the camera has been absent for this long.
 _HURRIED_POLL_NS = 4_000_000
@@ -169,7 +169,7 @@ class CameraFeed:
             except RingStale:
                 self._reopen(now_ns)
                 return
-        if taken:
+        if taken and not self._source.live:
             with contextlib.suppress(UsageError):  # the supervisor is closing
                 self._supervisor.acknowledge(self.name, taken[-1].sequence)
         for frame in taken:

@@ -26,7 +26,7 @@ class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
     *sweep* is called with the current time within 20 ms of any event, and otherwise as often as the
-    cameras require: once per second while all are idle. ``swept_ns`` is the time of the last sweep.
+    cameras require: twice per second while all are idle. ``swept_ns`` is the time of the last sweep.
     """
 
     def __init__(
@@ -89,9 +89,9 @@ class FrameDispatcher:
                 rung = set()
                 if not self._inbox and not any(feed.touched for feed in self._feeds()):
                     left = self._sweep_at_ns - time.monotonic_ns()
-                    if not bell.wait(max(0.0, left / 1e9)):
-                        continue
-                    rung = {id(reader) for reader in bell.rung()}
+                    if bell.wait(max(0.0, left / 1e9)):
+                        rung = {id(reader) for reader in bell.rung()}
+                # No effect if the wait ran until the sweep was due.
                 self._sweep_at_ns = min(self._sweep_at_ns, time.monotonic_ns() + BUSY_POLL_NS)
             self._drain()
         except BaseException as error:

@@ -46,8 +46,9 @@ class HeldFrames:
 
     def room(self) -> int:
         """Returns how many more frames may be held."""
-        self._in_ring = [one for one in self._in_ring if one() is not None]
-        self._copies = [one for one in self._copies if one() is not None]
+        if self._in_ring or self._copies:
+            self._in_ring = [one for one in self._in_ring if one() is not None]
+            self._copies = [one for one in self._copies if one() is not None]
         return self._limit - len(self._in_ring) - len(self._copies)
 
     def keep(self, frame: Frame) -> Frame:

@@ -92,6 +92,7 @@ class CameraPipeline:
         self._tasks: dict[int, FrameTask] = {}
         self._stored = StoredValues(graph, services)
         self._warned = False  # about excessive downscaling
+        self._checked: dict[int, int] = {}  # the frame width at which each detector was checked
 
     def take_over(self, before: CameraPipeline) -> None:
         """Inherits the state of each operator that *before* also has."""
@@ -277,7 +278,8 @@ class CameraPipeline:
             view: FrameView = inputs[0]
             if control is not None:
                 frame = control.begin(view, task.info, exact=port.exact or self.lossless)
-            elif not self._warned:
+            elif not self._warned and self._checked.get(stage.index) != task.info.width:
+                self._checked[stage.index] = task.info.width
                 self._warned = warn_if_downscaled(stage.planned, view)
             view = self._adapt(task, stage, runs, view)
             boxes = [view.box] if frame is None else [region.box for region in frame.plan.regions]
@@ -402,8 +404,9 @@ class CameraPipeline:
         if task.key not in self._tasks:
             return  # the frame was abandoned
         task.values[stage.index] = value
-        self.touched = True
         self._advance(task)
+        # Only then can frames be waiting in the ring for the room that this one has made.
+        self.touched = self.touched or self.lossless or bool(self._tasks)
 
     def _run_in_order(self, stage: Stage, now_ns: int) -> None:
         for key, found in self._order[stage.index].ready(now_ns):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
+import signal
 from dataclasses import replace
 from typing import Any
 
@@ -144,6 +146,20 @@ def test_the_worker_follows_reloads_previews_and_other_readers() -> None:
     counts = node.ledger.channel("app", "cam").counts
     assert counts.balanced()
     assert counts.captured == node.feeds["cam"].frames
+
+
+def test_a_killed_worker_resumes_a_sampled_file_at_the_same_numbers() -> None:
+    records: list[dict[str, Any]] = []
+    uri = f"{LIVE}&frames=100"
+    with Node([sampled("five", fps=5)], {"cam": uri}, on_result=records.append) as node:
+        wait_for(lambda: len(records) > 1 and node.supervisor.status("cam").frames > 10)
+        with contextlib.suppress(ProcessLookupError):  # on a busy machine it may have finished
+            if pid := node.supervisor.status("cam").pid:
+                os.kill(pid, signal.SIGKILL)
+        assert node.wait(PATIENCE)
+    assert all(r["outputs"]["index"]["index"] == r["sequence"] - 1 for r in records)
+    counts = node.ledger.channel("five", "cam").counts
+    assert (counts.captured, counts.balanced()) == (100, True)
 
 
 def test_lost_frames_that_the_worker_picked_are_dropped() -> None:
