@@ -54,6 +54,7 @@ nav:
       - home-assistant.md
   - Applications:
       - tutorial.md
+      - python.md
       - count-cars.md
       - sources.md
       - operators.md
@@ -94,7 +95,7 @@ nav:
       - contract.md
   - Project:
       - architecture.md
-      - Kernels: kernels.md
+      - kernels.md
       - benchmarks.md
       - simulator.md
       - repository/CONTRIBUTING.md

@@ -12,6 +12,7 @@ iproute2.
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import shutil
 import subprocess
@@ -32,6 +33,7 @@ import tomlkit
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.listen import free_port
 
+_LIBC = ctypes.CDLL(None)
 EDGESDK = [sys.executable, "-m", "edgesdk"]
 PEER = [sys.executable, str(Path(__file__).with_name("host_cost_peers.py").resolve())]
 
@@ -70,13 +72,13 @@ class Program:
         return [self.process, *self.process.children(recursive=True)]
 
     def cpu_seconds(self) -> float:
-        """Sums the scheduler's run times, which are finer than the 10 ms ticks of ``stat``."""
-        total = 0
+        """Reads each process's CPU clock, which is finer than the 10 ms ticks of ``/proc``."""
+        total, clock = 0.0, ctypes.c_int()
         for process in self.family():
-            for file in Path(f"/proc/{process.pid}/task").glob("*/schedstat"):
-                with suppress(OSError):
-                    total += int(file.read_text().split()[0])
-        return total / 1e9
+            if not _LIBC.clock_getcpuclockid(process.pid, ctypes.byref(clock)):
+                with suppress(OSError):  # it has just ended
+                    total += time.clock_gettime(clock.value)
+        return total
 
     def shared_megabytes(self) -> float:
         maps = {one.path: one.size for one in self.process.memory_maps(grouped=False)}

@@ -169,9 +169,12 @@ class OffloadClient:
         asked = self._asked.get(group.id)
         if asked is not None:
             asked.sought = group.reach != "node"
-            self._detach_soon(asked)
-            if asked.sought and self._accept_rate > _LIKELY:
-                self._worker.submit(Priority.AHEAD, lambda: self._encode_ahead(asked))
+            if not (asked.sought and self._accept_rate > _LIKELY):
+                self._detach_soon(asked)
+                return
+            if not group.interactive:  # a client's image is not in a ring
+                self._detach_soon(asked)
+            self._worker.submit(Priority.AHEAD, lambda: self._encode_ahead(asked))
 
     def detach(self, request: Request) -> None:
         """Releases the ring slots of a request that is waiting to be batched."""

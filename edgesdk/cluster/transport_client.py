@@ -42,6 +42,8 @@ _CONNECTIONS_A_PEER = 4
 _QUEUED, _QUEUED_BYTES = 64, 24 << 20
 _IDLE_SECONDS = 60.0
 _STAY_SECONDS = 0.02  # an idle thread uses more memory than a connection, and starts in 0.3 ms
+# A few senders stay for longer, so that a steady stream does not start a thread per frame.
+_STEADY_SENDERS, _STEADY_SECONDS = 8, 1.0
 _M_ARENA_MAX = -8  # malloc.h
 _DIAL_SECONDS = 1.0
 # After a failed dial, calls fail with the same cause for this long, so a dead peer costs one dial
@@ -200,6 +202,7 @@ class CallClient:
         self._peers: dict[str, _PeerCalls] = {}
         self._open: set[GroupCall] = set()
         self._counts: Counter[str] = Counter()
+        self._senders = 0
         self._closed = False
         # There is one thread per peer, and each would retain about 130 KB in its own malloc arena.
         if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
@@ -328,6 +331,7 @@ class CallClient:
 
     def _start_worker(self, peer: _PeerCalls) -> None:
         peer.workers += 1
+        self._senders += 1
         threading.Thread(target=self._work, args=(peer,), name="cluster-call", daemon=True).start()
 
     def _work(self, peer: _PeerCalls) -> None:
@@ -341,6 +345,7 @@ class CallClient:
                 del call  # free its large payload before waiting
         with self._lock:
             peer.workers -= 1
+            self._senders -= 1
             if connection is not None:
                 peer.idle.append(connection)
             if len(peer.waiting) > peer.free and peer.workers < _CONNECTIONS_A_PEER:
@@ -384,7 +389,9 @@ class CallClient:
     def _next(self, peer: _PeerCalls, connection: SecureConnection) -> GroupCall | None:
         """Waits briefly for a call. Returns None on timeout or if the connection has closed."""
         with self._lock:
-            peer.news.wait_for(lambda: peer.waiting or peer.gone, _STAY_SECONDS)
+            few = self._senders <= _STEADY_SENDERS
+            seconds = _STEADY_SECONDS if few else _STAY_SECONDS
+            peer.news.wait_for(lambda: peer.waiting or peer.gone, seconds)
             peer.free -= 1
             return peer.waiting.popleft() if peer.waiting and connection.is_idle() else None
 

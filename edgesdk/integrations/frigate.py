@@ -185,9 +185,14 @@ class FrigateServer:
         self._close_sockets()
 
     def _patience_ms(self) -> int:
+        while self._deadlines and not self._is_open(*self._deadlines[0][1:]):
+            heapq.heappop(self._deadlines)  # it would only cause a needless wake-up
         if not self._deadlines:
             return 1000
         return max(0, -(-(self._deadlines[0][0] - time.monotonic_ns()) // 1_000_000))
+
+    def _is_open(self, number: int, at: tuple[int, bytes]) -> bool:
+        return at in self._clients and self._clients[at].waiting == number
 
     def _receive(self, number: int, router: Any) -> None:
         import zmq
@@ -317,9 +322,9 @@ class FrigateServer:
 
     def _answer(self, at: tuple[int, bytes], number: int, rows: bytes) -> bool:
         """Responds to request *number*. Returns False if it was already answered."""
-        client = self._clients.get(at)
-        if client is None or client.waiting != number:
+        if not self._is_open(number, at):
             return False
+        client = self._clients[at]
         client.waiting = 0
         client.slow = time.monotonic_ns() - client.seen_ns > self._answer_ns // 2
         self._reply(at, rows)

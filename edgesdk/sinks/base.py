@@ -32,6 +32,7 @@ _log = logging.getLogger("edgesdk.sinks")
 
 THREAD_NAME = "sink "  # prefix; the sink's name follows
 _BACKOFF_FIRST_S = 0.25
+_COLLECT_S = 0.05
 _IDLE_S = 60.0
 _QUIET_S = 10.0
 
@@ -199,10 +200,18 @@ class Sink:
                 delivery = self._deliver()
                 if delivery.away is None:
                     failures = 0
+                    self._collect()
                 else:
                     failures = 1 if delivery.done or delivery.refused else failures + 1
                     self._pause(failures, delivery.away)
         self._writer.close()
+
+    def _collect(self) -> None:
+        """Lets records accumulate after a write to a file: waking this thread for each one costs
+        more than encoding and writing it."""
+        if self.writes_file and not self._outbox.counts().pending:
+            self._try_now.wait(_COLLECT_S)
+            self._try_now.clear()
 
     def _deliver(self) -> DeliveryReport:
         """Delivers the oldest records."""
