@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
 from edgesdk.capture.demand import FrameDemand
@@ -17,7 +17,6 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.camera import CameraFeed, rates_needed, slots_needed
 from edgesdk.runtime.identities import NodeIdentities
-from edgesdk.runtime.inference_service import InferenceService
 from edgesdk.runtime.ledger import Ledger
 from edgesdk.runtime.model_session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
@@ -27,6 +26,9 @@ from edgesdk.runtime.pipeline_stages import StageClock, StageGraph
 from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.inference_service import InferenceService
 
 # A standing node's rings have spare slots for applications that are added later.
 _SPARE_SLOTS = 4
