@@ -98,10 +98,9 @@ class ModelPlacer:
         return partial(self._worker.submit, 0, partial(self._load, action.model))
 
     def _refresh_catalogue(self) -> None:
-        cards = [entry.card for entry in self._node.registry.list() if entry.present]
         found, costs = {}, {}
-        for card in (*cards, *self._own()):
-            if card is None or not any(map(card.is_present, card.variants)):
+        for card in (*self._node.registry.cards(), *self._own()):
+            if not any(map(card.is_present, card.variants)):
                 continue
             with suppress(EdgeError):  # the emulated accelerator has no cost for it
                 key, expected = model_key(card.digest), self._node.model_manager.costs_ns(card)

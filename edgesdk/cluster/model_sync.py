@@ -43,7 +43,7 @@ from edgesdk.errors import (
     ModelNotFound,
     WireError,
 )
-from edgesdk.models.card import ModelCard
+from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.download import storage_error
 
 if TYPE_CHECKING:
@@ -135,13 +135,13 @@ class ModelServer:
             if now - self._refreshed_ns >= age_ns:
                 self._refreshed_ns = now
                 found = {}
-                for entry in self._registry.list():
-                    if entry.card is None or not entry.present:
+                for card in self._registry.cards():
+                    if not any(map(card.is_present, card.variants)):
                         continue
                     try:
-                        found[entry.card.digest] = ModelStream.of(entry.card)
+                        found[card.digest] = ModelStream.of(card)
                     except (EdgeError, OSError) as error:
-                        log.info("model %s is not shared with peers: %s", entry.name, error)
+                        log.info("model %s is not shared with peers: %s", card.name, error)
                 self._streams = found
             return self._streams
 
@@ -231,8 +231,8 @@ class ModelSync:
         Blocks, and pauses for live work. *holders* are tried in order. Returns the registry's card,
         whose files are next to it.
 
-        Raises ModelNotFound if no holder provides it, ModelError if the disk is full or a different
-        local model has its name, and Cancelled if *cancel* was set.
+        Raises ModelNotFound if no holder provides it, ModelError if the disk is full, and Cancelled
+        if *cancel* was set.
         """
         reference = reference.removeprefix("sha256:").lower()
         told: list[str] = []
@@ -321,9 +321,8 @@ class ModelSync:
             log.info("could not fetch a model that peers need: %s", error)
 
     def _models(self) -> Iterator[tuple[int, str]]:
-        for entry in self._registry.list():
-            if entry.card is not None:
-                yield model_key(entry.card.digest), entry.card.name
+        for card in self._registry.cards():
+            yield model_key(card.digest), card.name
         for peer in self._peers():
             _pause(self._cancel, 0)
             try:
@@ -344,8 +343,8 @@ def chance_to_fetch(seen: Mapping[int, PeerRecord], missed: int) -> float:
 def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard:
     """Adds the model of a whole stream to the registry.
 
-    Raises DigestMismatch if it is not the model that was asked for, ModelError if another model
-    here has its name.
+    If another model here has its name, that one keeps the name, and this one is known by its digest
+    only. Raises DigestMismatch if it is not the model that was asked for.
     """
     folder = stream.with_name("model")
     card = unpacked(stream, folder, reference)
@@ -355,23 +354,22 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
             (known.directory / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(folder / path, known.directory / path)
         return known
-    if any(entry.name == card.name for entry in registry.list()):
-        raise ModelError(
-            f"a different local model is already named {card.name!r}; remove it (edgesdk models "
-            f"remove {card.name}) or rename one of them"
-        )
-    target = stream.parent.with_name(card.digest)
+    is_taken = any(entry.name == card.name for entry in registry.list())
+    target = (
+        registry.unnamed_folder(card.digest) if is_taken else stream.parent.with_name(card.digest)
+    )
     shutil.rmtree(target, ignore_errors=True)
+    target.parent.mkdir(exist_ok=True)
     folder.replace(target)
-    return registry.add(target / card.path.name)
+    return (load_card if is_taken else registry.add)(target / card.path.name)
 
 
 def _known_card(registry: ModelRegistry, reference: str) -> ModelCard | None:
     """Returns the registry's card whose digest begins with *reference*; files may be missing."""
-    for entry in registry.list():
+    for card in registry.cards():
         with suppress(EdgeError):  # a digest may need files that are not here
-            if entry.card is not None and entry.card.digest.startswith(reference):
-                return entry.card
+            if card.digest.startswith(reference):
+                return card
     return None
 
 

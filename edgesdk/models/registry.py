@@ -8,7 +8,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -110,6 +110,21 @@ class ModelRegistry:
             if card.name not in names:
                 built_in.append(RegisteredModel(card.name, "catalogue", path, card))
         return [*added, *built_in]
+
+    def unnamed_folder(self, digest: str) -> Path:
+        """Returns the folder for a peer's model whose name belongs to another model here.
+
+        No name or requirement resolves to such a model; only :meth:`cards` lists it.
+        """
+        return self._models / "by-digest" / digest
+
+    def cards(self) -> Sequence[ModelCard]:
+        """Lists the usable cards, including those in an :meth:`unnamed_folder`."""
+        found = [entry.card for entry in self.list() if entry.card is not None]
+        for path in sorted(self.unnamed_folder("").glob("*/card.*")):
+            with suppress(EdgeError):
+                found.append(_read_card(path))
+        return found
 
     def resolve(self, reference: str) -> ModelCard:
         """Returns the card for a name, a ``sha256:`` prefix, requirements or a card's path.

@@ -18,7 +18,7 @@ from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import Digest
 from edgesdk.cluster.model_stream import CHUNK_BYTES, ChunkRequest, ModelChunk
 from edgesdk.cluster.model_sync import ModelServer, ModelSync, chance_to_fetch
-from edgesdk.errors import Cancelled, EdgeError, ModelError, ModelNotFound, PeerError, WireError
+from edgesdk.errors import Cancelled, EdgeError, ModelNotFound, PeerError, WireError
 from edgesdk.inference.model_file import sha256_of
 from edgesdk.models import ModelRegistry
 
@@ -208,9 +208,11 @@ def test_files_that_may_hold_code_are_not_given(node: Any, tmp_path: Path) -> No
 def test_a_model_of_the_same_name_is_not_replaced(node: Any, holder: Node, tmp_path: Path) -> None:
     here = node("here")
     mine = here.registry.add(a_model(tmp_path / "mine", seed=5, label="dog"))
-    with pytest.raises(ModelError, match="a different local model is already named 'boxes'"):
-        here.sync.fetch(digest_of(holder), [holder])
-    assert here.registry.resolve("boxes").digest == mine.digest
+    assert here.sync.fetch(digest_of(holder), [holder]).digest == digest_of(holder)
+    restarted = node("here")
+    assert restarted.registry.resolve("boxes").digest == mine.digest
+    assert restarted.sync.fetch(digest_of(holder), []).digest == digest_of(holder)
+    assert node("third").sync.fetch(digest_of(holder), [restarted]).digest == digest_of(holder)
 
 
 def test_a_card_that_is_here_without_its_file_gets_it(
