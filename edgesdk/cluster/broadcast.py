@@ -27,9 +27,10 @@ class ClusterNodes:
     """
 
     def __init__(self, bundle: Path | None, peers: list[str] | None) -> None:
-        self._credentials = operator_of(bundle)
-        found = status_collector(bundle, peers).collect()
-        self._addresses = {member.node: member.address for member in found.members}
+        self.credentials = operator_of(bundle)
+        collector = status_collector(bundle, peers)
+        found = collector.collect()
+        self._addresses = {member.node: collector.address_of(member) for member in found.members}
         self.absent: dict[str, str] = {}
         expected: dict[int, str] = {}
         # Nodes of release 9540f5f have no roster, and refuse.
@@ -49,21 +50,24 @@ class ClusterNodes:
         """Queries all nodes concurrently. Returns the responses and the failure reasons, by
         node.
         """
-        from edgesdk.cluster.discovery import parse_address
-        from edgesdk.cluster.transport import request
 
-        def ask(address: str) -> Any:
+        def ask(node: str) -> Any:
             try:
-                return request(
-                    self._credentials, parse_address(address), verb, body, timeout=seconds
-                )
+                return self.request(node, verb, body, seconds)
             except EdgeError as error:
                 return error
 
         with ThreadPoolExecutor(_AT_ONCE) as pool:
-            said = dict(zip(self._addresses, pool.map(ask, self._addresses.values()), strict=True))
+            said = dict(zip(self._addresses, pool.map(ask, self._addresses), strict=True))
         failures = {node: str(one) for node, one in said.items() if isinstance(one, EdgeError)}
         return {n: one for n, one in said.items() if n not in failures}, self.absent | failures
+
+    def request(self, node: str, verb: str, body: Any, seconds: float = _ANSWER_S) -> Any:
+        """Queries one *node* that is not absent. Raises EdgeError."""
+        from edgesdk.cluster.transport import request
+
+        address = self._addresses[node]
+        return request(self.credentials, address, verb, body, timeout=seconds, expected=node)
 
     def _registered(self, bundle: Path | None) -> tuple[dict[int, str], set[int]]:
         """Returns the nodes in the registry beside *bundle*, and the numbers of removed members."""
@@ -74,7 +78,7 @@ class ClusterNodes:
             registry = msgspec.json.decode(file.read_bytes(), type=Registry)
         except (OSError, msgspec.DecodeError):
             return {}, set()
-        if registry.fingerprint != self._credentials.fingerprint:
+        if registry.fingerprint != self.credentials.fingerprint:
             return {}, set()
         members = [(name, one) for name, entries in registry.members.items() for one in entries]
         nodes = {one.number: name for name, one in members if one.role == "node"}

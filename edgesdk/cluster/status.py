@@ -239,6 +239,10 @@ class StatusCollector:
         self._ask, self._cluster, self._start = ask, cluster, list(start)
         self._known: dict[int, tuple[str, Address]] = {}
 
+    def address_of(self, member: MemberStatus) -> Address:
+        """Returns where a collected *member* answered. Its own ``address`` may be 0.0.0.0."""
+        return self._known[member.number][1]
+
     def collect(self, now: datetime | None = None) -> ClusterStatus:
         """Queries every node that is reachable from the starting nodes or was reached before.
 

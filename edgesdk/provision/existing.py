@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from edgesdk.cluster.discovery import parse_address
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.status import MemberStatus, StatusCollector
 from edgesdk.cluster.transport import request
@@ -50,7 +49,7 @@ class ExistingNodes:
             if kind is None:
                 self._hosts.pop(member.node, None)
             else:
-                address = parse_address(member.address)
+                address = self._collector.address_of(member)
                 self._hosts[member.node] = Host(member.node, kind, "ready", address)
         known = {**self.members, **{member.node: member for member in found.members}}
         self.members = {node: known[node] for node in self._hosts}
