@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ from types import FrameType, TracebackType
 from edgesdk.errors import GraphError
 
 _OURS = os.path.dirname(sys._getframe().f_code.co_filename) + os.sep
+DEPLOYED_FOLDER = "deployed"
+"""The folder in a node's state that holds each deployed program, under its SHA-256."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +54,16 @@ class Place:
                 found = cls(file, traceback.tb_lineno)
             traceback = traceback.tb_next
         return found
+
+
+def deployed_version(file: str) -> str:
+    """Returns the digest of the deployed program that *file* belongs to, or an empty text.
+
+    It enters the ids of the program's operators. Otherwise an update that changes only a
+    neighbouring module would keep the running operators, their stored values and their peers.
+    """
+    found = re.search(rf"/{DEPLOYED_FOLDER}/([0-9a-f]{{64}})/", file)
+    return found[1] if found else ""
 
 
 def mistake(operator: str, text: str, place: Place | None = None) -> GraphError:

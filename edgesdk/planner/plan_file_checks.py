@@ -34,9 +34,8 @@ def look_between_fields(
             f"at least the target, {target:g}: otherwise machines are planned to be overloaded"
         )
         mistakes.add_value(("overload",), overload, expected)
-    for table in ("streams", "machines"):
-        if document.get(table) == {}:
-            mistakes.add((table,), f"[{table}] is empty: expected [{table}.NAME] tables")
+    if document.get("machines") == {}:
+        mistakes.add(("machines",), "[machines] is empty: expected [machines.NAME] tables")
 
 
 class _Checks:

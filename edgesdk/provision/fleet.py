@@ -123,12 +123,14 @@ class FleetController:
 
     @property
     def works(self) -> bool:
-        """Returns whether any stream has been assigned to a machine."""
-        return any(machine.told for machine in self.machines.values())
+        """Returns whether any stream has been assigned to a machine, or the plan has none."""
+        return not self.streams or any(machine.told for machine in self.machines.values())
 
     @property
     def settled(self) -> bool:
         """Returns whether every stream has been assigned to a machine."""
+        if not self.streams:
+            return all(machine.told == () for machine in self.machines.values())
         told = {m.slot: m.told or () for m in self.machines.values()}
         placed = self.fleet.machine.tolist()
         return all(stream in told.get(slot, ()) for stream, slot in enumerate(placed))

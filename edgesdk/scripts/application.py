@@ -17,6 +17,7 @@ import edgesdk as edge
 from edgesdk.camera import FrameHeader
 from edgesdk.errors import ProgramError
 from edgesdk.graph.application import program_folder
+from edgesdk.graph.place import deployed_version
 from edgesdk.scripts.sandbox import ScriptProcess, check_sandbox
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,7 @@ def application(file: str) -> edge.Application[Any]:
     there is no such file."""
     path = Path(file).absolute()
     try:
-        digest = hashlib.sha256(path.read_bytes()).hexdigest()
+        digest = hashlib.sha256(path.read_bytes()).hexdigest() + deployed_version(str(path))
     except OSError as error:
         raise ProgramError(f"{file}: {error.strerror}") from None
     _files[digest] = path
