@@ -18,9 +18,11 @@ from msgspec import Meta
 
 from edgesdk.durations import (
     DURATION_FORM,
+    SIZE_FORM,
     SPACE_FORM,
     format_duration,
     parse_duration,
+    parse_size,
     parse_space,
 )
 from edgesdk.errors import ConfigError, EdgeError, UsageError
@@ -203,6 +205,14 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         fps: Frames per second to analyse.
         keyframes: With ``fps``: sample keyframes where they are frequent enough, to save decoding.
         accuracy: Below 1, allows graceful degradation down to this share of full accuracy.
+        isolation: Where its own code runs: ``"process"`` (a supervised worker) or ``"thread"``
+            (the agent). Default: ``"process"`` if it arrived over the network, else ``"thread"``.
+        memory: With process isolation: the memory limit of its worker and all of the worker's
+            children, such as ``"500MB"``. Default: 2 GB, or half of the RAM if that is less.
+        timeout: With process isolation: the time limit of one operator call. Default: 10 s, or
+            three times the deadline if that is more.
+        start_timeout: With process isolation: the time limit for importing its file, and for an
+            operator's constructor and first call. Default: 60 s, or ``timeout`` if that is more.
     """
 
     app: Annotated[
@@ -233,6 +243,12 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         Annotated[float, Meta(gt=0, le=1, description="a share above 0, such as 0.8")] | None
     ) = None
     keyframes: Flag = False
+    isolation: (
+        Annotated[Literal["process", "thread"], Meta(description='"process" or "thread"')] | None
+    ) = None
+    memory: Annotated[str, _text(SIZE_FORM, 100)] | None = None
+    timeout: Duration | None = None
+    start_timeout: Duration | None = None
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -386,6 +402,10 @@ def _warnings(config: Config) -> Iterator[str]:
             "[cluster] data is deprecated and ignored, and can be left out: "
             "frame groups use the port of [cluster] listen"
         )
+    for name, app in config.apps.items():
+        for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
+            if getattr(app, key) is not None:
+                yield f'apps.{name}.{key} has no effect without isolation = "process"'
     periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
     if config.history is not None:
         periods["history.results"] = config.history.results
@@ -437,6 +457,10 @@ def _check(config: Config, mistakes: Mistakes) -> None:
         if wrong := _wrong_source(camera.uri):
             mistakes.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
     for name, app in config.apps.items():
+        try:
+            parse_size(app.memory or "1GB")
+        except ValueError:
+            mistakes.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
         for index, wanted in enumerate(app.cameras or ()):
             path = ("apps", name, "cameras", index)
             if wanted not in config.cameras:

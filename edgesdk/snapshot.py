@@ -162,6 +162,39 @@ class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     pool: PoolView | None = None
 
 
+ApplicationState = Literal["running", "slow", "failing", "stalled", "restarting", "quarantined"]
+"""From best to worst."""
+
+
+class ApplicationHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the state of an application's own code on one node.
+
+    Attributes:
+        state: ``running``; ``slow`` (an operator cannot keep up, so frames are dropped);
+            ``failing`` (an operator keeps raising exceptions); ``stalled`` (an operator does not
+            return); ``restarting`` (its worker failed); ``quarantined`` (its worker kept failing).
+        restarts: How often its worker has been replaced after a failure.
+        operator: The operator behind *error*, with its source location; empty if there is none.
+        error: The current problem, or else the worker's last failure; empty if there was none.
+        pid: The id of its worker process; 0 without one.
+    """
+
+    state: ApplicationState = "running"
+    isolation: Literal["process", "thread"] = "thread"
+    restarts: int = 0
+    operator: str = ""
+    error: str = ""
+    pid: int = 0
+
+    @property
+    def is_faulty(self) -> bool:
+        """Returns whether its code is at fault, so that more capacity would not help."""
+        return self.state not in ("running", "slow")
+
+    def __str__(self) -> str:
+        return ": ".join(filter(None, (self.state, self.operator, self.error)))
+
+
 class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """Holds a node's status at one moment.
 
@@ -173,6 +206,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         inferences: The number of frames and crops processed, by model card name.
         placed: Request counts by where they ran.
         pool: The detector pool's status, if this node serves one.
+        health: The state of each application's own code, by application.
     """
 
     name: str
@@ -191,6 +225,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     sinks: Mapping[str, SinkStats] = {}
     emulated: EmulatedTimes | None = None
     pool: PoolView | None = None
+    health: Mapping[str, ApplicationHealth] = {}
 
 
 @dataclass(frozen=True)

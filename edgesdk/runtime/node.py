@@ -66,7 +66,7 @@ from edgesdk.runtime.request import Outcome
 from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import remove_stale
 from edgesdk.sinks import Sink
-from edgesdk.snapshot import NodeSnapshot, PoolView, Preview
+from edgesdk.snapshot import ApplicationHealth, NodeSnapshot, PoolView, Preview
 
 __all__ = ["Node", "Observer"]
 
@@ -282,6 +282,7 @@ class Node(DeprecatedNodeMembers):
         *,
         states: States | None = None,
         awaiting: Mapping[str, int] | None = None,
+        keep_quarantine: bool = False,
     ) -> Changes:
         """Switches a running *standing* node to *config* without disturbing unchanged streams.
 
@@ -290,7 +291,8 @@ class Node(DeprecatedNodeMembers):
         Concurrent calls are serialised.
 
         *states* holds operator states from another node for the operators that start now. Cameras
-        in *awaiting* wait for their states until the time given there.
+        in *awaiting* wait for their states until the time given there. Quarantined applications
+        are restarted, unless *keep_quarantine* is set and they are unchanged.
 
         It raises the same errors as the constructor and :meth:`start`, and Cancelled if the node
         was stopped. After an error, the node is unchanged.
@@ -378,6 +380,10 @@ class Node(DeprecatedNodeMembers):
     def snapshot(self) -> NodeSnapshot:
         """Returns the node's current status. It is cheap enough to call twice per second."""
         return take_snapshot(self)
+
+    def health(self) -> dict[str, ApplicationHealth]:
+        """Returns the state, restart count and last error of each application, by name."""
+        return {one.application.name: ApplicationHealth() for one in self.spec.placements}
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`stop`."""

@@ -66,6 +66,7 @@ def take_snapshot(node: Node) -> NodeSnapshot:
         sinks=node.result_store.stats(),
         emulated=None if node.emulated is None else node.emulated.view(),
         pool=None if node.pool is None else node.pool(),
+        health=node.health(),
     )
 
 
