@@ -26,7 +26,7 @@ class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
     *sweep* is called with the current time within 20 ms of any event, and otherwise as often as the
-    cameras require: twice per second while all are idle. ``swept_ns`` is the time of the last sweep.
+    cameras require: twice per second while all are idle. ``swept_ns`` is the last sweep's time.
     """
 
     def __init__(
