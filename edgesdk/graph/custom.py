@@ -28,7 +28,7 @@ import numpy as np
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.place import Place, mistake, said_by
+from edgesdk.graph.place import Place, deployed_version, mistake, said_by
 from edgesdk.values import (
     Classification,
     Detections,
@@ -99,7 +99,7 @@ class Operator(Generic[V, W]):
             theirs = self.function.__module__
             if isinstance(state, (FunctionType, type)) and state.__module__ == theirs:
                 digest += source_digest(state)
-            return digest
+            return digest + deployed_version(self.place.file)
         except NotHashable as error:
             raise mistake(
                 self.name,

@@ -175,7 +175,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     target: Share = 0.7
     overload: Share = 0.9
     resources: dict[Name, ResourceEntry] = {}
-    streams: dict[Name, StreamEntry]
+    streams: dict[Name, StreamEntry] = {}
     loads: dict[Name, LoadEntry] = {}
     machines: dict[Name, MachineEntry]
     links: tuple[LinkEntry, ...] = ()

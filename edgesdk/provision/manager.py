@@ -41,6 +41,8 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
     """
     found = []
     for name, entry in given.streams.items():
+        if not entry.count:
+            continue
         if not entry.app or not entry.cameras:
             raise UsageError(
                 f"{file}: [streams.{name}] cannot be applied without an application and "
@@ -107,7 +109,11 @@ def manage_fleet(
             live.budget.keep()
         if live.settled and not settled:
             settled = True
-            tell(f"all {len(live.streams)} streams are assigned to a machine")
+            tell(
+                f"all {len(live.streams)} streams are assigned to a machine"
+                if live.streams
+                else "the plan has no streams: the assigned ones are removed from every machine"
+            )
         # Poll faster while streams are starting.
         pause = period if settled else min(period, 0.5)
         if live.troubled or not live.settled:
