@@ -265,7 +265,8 @@ def shift_goodput(row: GroupRow, begins: float, ends: float) -> float:
 
 
 def average(rows: Sequence[GroupRow], policy: str, key: str) -> float:
-    return mean(row["policies"][policy][key] for row in rows if policy in row["policies"])
+    values = [row["policies"][policy][key] for row in rows if policy in row["policies"]]
+    return mean(values or [float("nan")])  # --policies may have left it out
 
 
 def seeds(rows: Sequence[GroupRow]) -> str:

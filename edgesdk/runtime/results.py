@@ -56,7 +56,8 @@ def decoder_of(source: Source) -> str:
     if source.kind in (Kind.RING, Kind.SYNTHETIC):
         return str(source.kind.value)
     libraries = ("av", "opencv-contrib-python-headless")
-    found = [f"{name} {version_of(name)}" for name in libraries]
+    # Resizing the planes gives slightly different pixels than resizing a converted frame.
+    found = [*(f"{name} {version_of(name)}" for name in libraries), "YUV planes"]
     return ", ".join([*found, "any chip"] if source.decode == "auto" else found)
 
 
