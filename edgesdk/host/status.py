@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import signal
@@ -21,6 +20,8 @@ log = logging.getLogger(__name__)
 
 def publish_status(url: str | None) -> None:
     """Writes the status file, if the environment names one. Never raises."""
+    import json  # not earlier: this module is loaded before the signal handlers are installed
+
     if file := os.environ.get(STATUS_VARIABLE):
         status = {"schema": 1, "pid": os.getpid(), "url": url}
         try:

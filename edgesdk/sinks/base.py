@@ -33,6 +33,7 @@ _log = logging.getLogger("edgesdk.sinks")
 THREAD_NAME = "sink "  # prefix; the sink's name follows
 _BACKOFF_FIRST_S = 0.25
 _COLLECT_S = 0.05
+_STEADY = 16  # writes in quick succession
 _IDLE_S = 60.0
 _QUIET_S = 10.0
 
@@ -127,6 +128,7 @@ class Sink:
         self._last_error: str | None = None
         self._quiet_until = 0.0
         self._discards_told = 0
+        self._written_at, self._in_a_row = 0.0, 0
         self._closing = threading.Event()
         self._try_now = threading.Event()
         self._empty = threading.Condition(self._lock)
@@ -207,9 +209,11 @@ class Sink:
         self._writer.close()
 
     def _collect(self) -> None:
-        """Lets records accumulate after a write to a file: waking this thread for each one costs
-        more than encoding and writing it."""
-        if self.writes_file and not self._outbox.counts().pending:
+        """Lets a steady stream of records accumulate between writes to a file: waking this thread
+        for each one costs more than encoding and writing it."""
+        before, self._written_at = self._written_at, time.monotonic()
+        self._in_a_row = self._in_a_row + 1 if self._written_at - before < 2 * _COLLECT_S else 0
+        if self.writes_file and self._in_a_row > _STEADY and not self._outbox.counts().pending:
             self._try_now.wait(_COLLECT_S)
             self._try_now.clear()
 

@@ -17,11 +17,11 @@ import httpx
 import msgspec
 import pytest
 
-from edgesdk.cli.serve import write_config
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.config import load_config
 from edgesdk.history.verdicts import read_verdicts
+from edgesdk.integrations.pool_setup import write_config
 from edgesdk.portal.server import run_portal
 from edgesdk.provision.budget import Account
 from edgesdk.runtime.agent import recall

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import av
 import numpy as np
@@ -42,12 +41,19 @@ def scene(index: int) -> list[tuple[tuple[int, int, int, int], int, float]]:
 
 
 @pytest.fixture(scope="module")
-def video(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    path = tmp_path_factory.mktemp("video") / "squares.mp4"
+def videos(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    folder = tmp_path_factory.mktemp("video")
+    return {
+        "bgr": write_video(folder / "bgr.mkv", "mjpeg", "yuvj444p"),  # the ring holds it as BGR
+        "yuv": write_video(folder / "yuv.mp4", "mpeg4", "yuv420p"),
+    }
+
+
+def write_video(path: Path, codec: str, pixel_format: str) -> Path:
     noise = np.random.default_rng(5)
     with av.open(str(path), "w") as container:
-        stream = container.add_stream("mpeg4", rate=25)
-        stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, "yuv420p"
+        stream = container.add_stream(codec, rate=25)
+        stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, pixel_format
         stream.bit_rate = 4_000_000
         for index in range(FRAMES):
             image = noise.integers(30, 60, (HEIGHT, WIDTH, 3), dtype=np.uint8)
@@ -212,11 +218,12 @@ def average_precision(found: list[Found], labels: tuple[int, int, int]) -> float
     return float(np.mean(each))
 
 
-@pytest.mark.parametrize("name", FORMATS)
-def test_a_node_finds_what_a_bare_loop_finds(
-    name: str, video: Path, tmp_path: Path, records: Callable[[Path], list[dict[str, Any]]]
-) -> None:
-    made = FORMATS[name]
+@pytest.mark.parametrize(
+    ("name", "colours"),
+    [*((name, "bgr") for name in FORMATS), ("yolo-v8", "yuv"), ("yolox", "yuv")],
+)
+def test_a_node_finds_what_a_bare_loop_finds(name, colours, videos, tmp_path, records) -> None:
+    made, video = FORMATS[name], videos[colours]
     file = made.build(tmp_path / made.file)
     card = tmp_path / "card.toml"
     head = f'schema = 1\nname = "{name}"\ntask = "detect"\n'
@@ -247,6 +254,8 @@ def test_a_node_finds_what_a_bare_loop_finds(
     expected = average_precision(theirs, made.labels)
     assert 0.2 < expected < 0.99  # neither blind nor trivial
     assert abs(average_precision(ours, made.labels) - expected) <= 0.02
+    if colours == "yuv":
+        return  # FFmpeg's conversion is about one level darker, which shifts every score
     # Of two boxes with equal scores either may thin the other, by the last bit of a product.
     strangers = sum(unmatched(a, b) + unmatched(b, a) for a, b in zip(ours, theirs, strict=True))
     assert strangers <= 0.005 * sum(map(len, theirs))

@@ -228,7 +228,7 @@ def test_a_job_survives_a_kill_and_ends_with_results_to_take_home(
     assert json.loads(lines[0])["camera_id"] in (1, 2)
     archive = zipfile.ZipFile(io.BytesIO(guest.get(f"/api/jobs/{job}/pictures.zip").content))
     assert archive.testzip() is None
-    assert len(archive.namelist()) == len(lines)
+    assert len(archive.namelist()) == sum(json.loads(line)["state"] != "failed" for line in lines)
     assert archive.read(archive.namelist()[0])[:2] == b"\xff\xd8"
 
 
