@@ -58,8 +58,8 @@ def adapt(
       edgesdk models adapt yolox-nano --camera yard --from 7d
     """
     from edgesdk.cli.display import progress_display
-    from edgesdk.cli.run import run_settings
     from edgesdk.history.adapt_model import adapt_model
+    from edgesdk.host.settings import run_settings
 
     if pictures < 10:
         raise UsageError(f"--pictures is {pictures}; expected 10 or more")

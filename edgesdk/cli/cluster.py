@@ -5,17 +5,22 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 
 from edgesdk import deprecated
 from edgesdk.cli.display import answer
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
-from edgesdk.cluster.administration import PushRow, push_revocations, status_collector
+from edgesdk.cluster.administration import (
+    InitDocument,
+    PushRow,
+    RemovedDocument,
+    issued_document,
+    push_revocations,
+    status_collector,
+)
 from edgesdk.records import print_line
 
 if TYPE_CHECKING:
@@ -69,43 +74,6 @@ Nodes = Annotated[
 Offline = Annotated[
     bool, typer.Option("--offline", help="Do not send the revocation list to any node now.")
 ]
-
-
-class InitDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A newly created cluster. *operator_bundle* is used by status, remove and doctor."""
-
-    schema: Literal[1] = 1
-    command: Literal["cluster init"] = "cluster init"
-    directory: str
-    name: str
-    fingerprint: str
-    operator_bundle: str
-
-
-class IssuedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A newly issued bundle. *revoked* is true if the node's older certificates were revoked."""
-
-    schema: Literal[1] = 1
-    command: Literal["cluster add", "cluster rotate"]
-    node: str
-    number: int
-    role: Literal["node", "operator"]
-    bundle: str
-    expires: datetime
-    revoked: bool
-    told: list[PushRow]
-
-
-class RemovedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A removed node. *revocations* is the revocation list's number, *told* its recipients."""
-
-    schema: Literal[1] = 1
-    command: Literal["cluster remove"] = "cluster remove"
-    node: str
-    number: int
-    removed: datetime
-    revocations: int
-    told: list[PushRow]
 
 
 @app.command()
@@ -171,7 +139,7 @@ def add(
     """
     role: Role = "operator" if operator else "node"
     issued = _open(directory).add(name, role=role, days=days, out=out)
-    answer(_issued("cluster add", issued), as_json, *_words(issued))
+    answer(issued_document("cluster add", issued), as_json, *_words(issued))
 
 
 @app.command()
@@ -204,7 +172,7 @@ def rotate(
     issued = authority.rotate(name, days=days, out=out, revoke=revoke)
     told = push_revocations(authority, addresses, offline=offline) if revoke else []
     words = [*_words(issued), *(_pushed(told, offline=offline) if revoke else ())]
-    answer(_issued("cluster rotate", issued, told, revoked=revoke), as_json, *words)
+    answer(issued_document("cluster rotate", issued, told, revoked=revoke), as_json, *words)
 
 
 @app.command()
@@ -246,21 +214,6 @@ def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
     from edgesdk.cluster.discovery import parse_address
 
     return [parse_address(text) for text in nodes or ()]
-
-
-def _issued(
-    command: Any, issued: IssuedBundle, told: Sequence[PushRow] = (), *, revoked: bool = False
-) -> IssuedDocument:
-    return IssuedDocument(
-        command=command,
-        node=issued.subject.node_id,
-        number=issued.subject.number,
-        role=issued.subject.role,
-        bundle=str(issued.bundle),
-        expires=issued.expires,
-        revoked=revoked,
-        told=list(told),
-    )
 
 
 def _words(issued: IssuedBundle) -> list[str]:

@@ -69,7 +69,8 @@ def demo(
     Example:
       edgesdk demo --duration 40s
     """
-    from edgesdk.cli.run import check_written, run_settings
+    from edgesdk.cli.run import check_written
+    from edgesdk.host.settings import run_settings
     from edgesdk.runtime.node_spec import cache_directory
 
     results = fresh_results(out)

@@ -47,12 +47,12 @@ def forget(
     Example:
       edgesdk forget door "yesterday 15:00" "yesterday 16:00" --dry-run
     """
-    from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import Archive
     from edgesdk.history.forget_scope import folders_to_forget
     from edgesdk.history.forgetting import forget_span
     from edgesdk.history.node_history import history_root
     from edgesdk.history.spans import parse_span
+    from edgesdk.host.settings import run_settings
 
     span = parse_span(since, until)
     print(f"{camera}: from {format_time(span[0])} to {format_time(span[1])}")

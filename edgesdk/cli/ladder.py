@@ -60,9 +60,9 @@ def ladder(
       edgesdk ladder people.py:people --camera yard=yard.mp4
     """
     from edgesdk.cli.display import progress_display
-    from edgesdk.cli.run import named_cameras, run_settings
     from edgesdk.history.camera_ladders import measure_ladders
     from edgesdk.history.spans import parse_span
+    from edgesdk.host.settings import named_cameras, run_settings
     from edgesdk.records import print_line
 
     if pictures < 1:

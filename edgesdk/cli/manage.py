@@ -25,19 +25,15 @@ from edgesdk.cli.options import (
 from edgesdk.cluster.administration import operator_of
 from edgesdk.errors import UsageError
 from edgesdk.planner import Plan, solve
+from edgesdk.provision.apply import FleetRun, apply_plan
 from edgesdk.provision.budget import Account, Budget
-from edgesdk.provision.fleet import FleetController, ManageDocument
+from edgesdk.provision.fleet import ManageDocument
 from edgesdk.provision.local import LocalProcesses
 from edgesdk.provision.manager import (
-    collecting_results,
-    final_report,
-    manage_fleet,
     managed_streams,
     planned_cameras,
-    release_machines,
 )
 from edgesdk.provision.plan_input import problem_and_input
-from edgesdk.provision.programs import ProgramSender
 from edgesdk.provision.provider import Provider
 from edgesdk.provision.sources import cloud_machines, existing_nodes
 from edgesdk.records import print_line
@@ -146,36 +142,10 @@ def manage(
                 source = cloud_machines(
                     operator, problem, driver, region, rented, folder, peer or [], duration
                 )
-        jobs = list(given.streams)
-        with collecting_results(source, operator, folder, jobs, interrupts.asked, _tell) as (
-            source,
-            ask,
-        ):
-            if isinstance(account, Account):
-                account.begin(source.hosts(), ended_with_it=provider == "local")
-            # Agents on this machine read the same files.
-            programs = None if provider == "local" else ProgramSender(ask, _tell)
-            live = FleetController(
-                problem, streams, source, ask, account, told=_tell, programs=programs, results=True
-            )
-            began = time.monotonic()
-            gives_back = source.spends and duration is not None
-            if gives_back:  # pending launch requests must finish, or instances would leak
-                try:
-                    manage_fleet(live, found, period, duration, interrupts.asked, _tell)
-                finally:
-                    release_machines(source, account, _tell)
-            else:
-                # An unresponsive machine must not block the exit.
-                in_background(
-                    lambda: manage_fleet(live, found, period, duration, interrupts.asked, _tell)
-                )
-            document = msgspec.structs.replace(
-                final_report(document, live, time.monotonic() - began),
-                released=gives_back or not source.spends,
-            )
-        if document.released and isinstance(account, Account):
-            account.begin((), ended_with_it=False)  # nothing is billed any more
+        run = FleetRun(problem, streams, found, list(given.streams), period, duration)
+        document = apply_plan(
+            run, document, source, operator, account, folder, interrupts.asked, _tell, in_background
+        )
         _tell(_summary(document))
     if as_json:
         print_line(document)

@@ -15,7 +15,7 @@ from edgesdk.cli.display import console
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.cli.plan_output import draw_what_if, show_paper, show_plan, show_what_if
 from edgesdk.errors import EdgeError, PlanError, UsageError
-from edgesdk.planner import Plan, Problem, repair, replan, solve, verify
+from edgesdk.planner import Plan, Problem, replan, solve
 from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios
 from edgesdk.planner.documents import earlier_plan, plan_document, refusal_document
 from edgesdk.planner.paper_tables import paper_document
@@ -29,6 +29,7 @@ from edgesdk.provision.plan_input import (
     problem_and_input,
     profile_estimator,
     read_problem,
+    repair_checked,
     restrict_problem,
 )
 from edgesdk.records import print_line
@@ -152,7 +153,7 @@ def plan(
         else:
             before = earlier_plan(plan_file_text(earlier), problem, file=str(earlier))
             if lost:
-                found = _repaired(problem, before, lost)
+                found = repair_checked(problem, before, lost)
             else:
                 replanned = replan(problem, before, clock=clock, seconds=seconds, churn=churn)
                 found = replanned.plan
@@ -195,15 +196,6 @@ def _searched(problem: Problem, seconds: float, gap: float) -> Plan:
 
         progress = tell if console.is_terminal else None
         return solve(problem, clock=time.monotonic, seconds=seconds, gap=gap, progress=progress)
-
-
-def _repaired(problem: Problem, before: Plan, lost: list[str]) -> Plan:
-    if faults := verify(problem, before):
-        raise UsageError(
-            f"--lost needs a plan that is valid for the current input: {faults[0]}; replan "
-            "without --lost first"
-        )
-    return repair(problem, before, lost)
 
 
 def _what_if(

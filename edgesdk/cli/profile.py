@@ -11,9 +11,9 @@ import msgspec
 from typer import Argument, Option
 
 from edgesdk.cli.options import Cameras, ConfigFile, HistoryFolder, Json, Until, duration_option
-from edgesdk.cli.run import named_cameras, run_settings
 from edgesdk.config import NodeConfig, load_config
 from edgesdk.errors import UsageError
+from edgesdk.host.settings import named_cameras, run_settings
 from edgesdk.profiling.profile import Profile, read_published
 from edgesdk.records import encode_line, print_line
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import sys
-import unicodedata
-from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -24,12 +21,11 @@ from edgesdk.cli.options import (
     duration_option,
 )
 from edgesdk.errors import CaptureError, SinkError, UsageError
+from edgesdk.host.settings import at_rate, named_cameras, run_settings
 from edgesdk.host.status import publish_status
 
 if TYPE_CHECKING:
     from edgesdk.assembly import RunningNode
-    from edgesdk.config import Config
-    from edgesdk.graph import Application
     from edgesdk.records import DemoSummary, RunSummary
 
 
@@ -110,7 +106,7 @@ def run(
         from edgesdk.cli.past import find_span, run_over
 
         span, chosen = find_span(settings, since, until, history, quiet=as_json), camera or ()
-        wanted = _at_rate(apps or (), fps)
+        wanted = at_rate(apps or (), fps)
         if quick and not as_json:
             first = run_over(span, wanted, chosen, quick=True)
             if first is None or interrupts.asked.is_set():
@@ -137,7 +133,7 @@ def run(
             made.append(
                 start_node(
                     settings,
-                    _at_rate(apps or (), fps),
+                    at_rate(apps or (), fps),
                     named,
                     out=out,
                     frames=frames,
@@ -169,15 +165,6 @@ def run(
         check_seen(summary)
 
 
-def _at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any] | str]:
-    """Returns *apps*, loaded and set to *fps* frames per second if *fps* is given."""
-    if fps is None:
-        return apps
-    from edgesdk.graph import load_application
-
-    return [load_application(app).at_rate(fps) for app in apps]
-
-
 def check_seen(summary: RunSummary) -> None:
     """Exits with CaptureError's code if every camera ended without a frame."""
     cameras = summary.cameras.items()
@@ -203,57 +190,6 @@ def check_written(summary: RunSummary | DemoSummary) -> None:
 def _check_positive(option: str, value: float | None) -> None:
     if value is not None and not value > 0:
         raise UsageError(f"{option} is {value:g}; expected a number above 0")
-
-
-def named_cameras(given: Sequence[str]) -> dict[str, str]:
-    """Parses the ``--camera`` options into names and URIs. Raises UsageError."""
-    from edgesdk.redaction import redact_url
-
-    found: dict[str, str] = {}
-    for text in given:
-        name, equals, uri = text.partition("=")
-        if not equals or not uri or "://" in name:
-            raise UsageError(
-                f"--camera {redact_url(text)!r}: expected NAME=URI, such as door=rtsp://host/stream"
-            )
-        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
-            raise UsageError(
-                f"--camera: the name {name!r} cannot be used; expected up to 64 letters of A to Z, "
-                f"digits, '.', '_' and '-', beginning with a letter or digit, such as "
-                f"{_possible_name(name)!r}"
-            )
-        if name in found:
-            raise UsageError(f"--camera {name}: two cameras have this name; rename one")
-        found[name] = uri
-    return found
-
-
-def _possible_name(text: str) -> str:
-    """Suggests a valid camera name for *text*, such as ``Haustuer-links``."""
-    for letter, written in {"ä": "ae", "ö": "oe", "ü": "ue", "ß": "ss"}.items():
-        text = text.replace(letter, written).replace(letter.upper(), written.capitalize())
-    plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
-    return re.sub(r"[^A-Za-z0-9._]+", "-", plain).strip("-._")[:64] or "camera-1"
-
-
-def run_settings(
-    config: Path | None = None, state: Path | None = None, web: str | None = None
-) -> Config:
-    """Reads the configuration file, if any, and overrides it by the command line's options."""
-    import msgspec
-
-    from edgesdk.config import Config, ListenAddress, load_config
-    from edgesdk.listen import parse_listen
-
-    settings = Config() if config is None else load_config(config)
-    if state is not None:
-        node = msgspec.structs.replace(settings.node, state=str(state))
-        settings = msgspec.structs.replace(settings, node=node)
-    if web is not None:
-        parse_listen(web)
-        listen = msgspec.structs.replace(settings.web, listen=ListenAddress(web))
-        settings = msgspec.structs.replace(settings, web=listen)
-    return settings
 
 
 deprecated.moved(__name__)

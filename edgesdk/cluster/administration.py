@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -12,7 +14,7 @@ from edgesdk.errors import ClusterError, UsageError
 
 if TYPE_CHECKING:
     from edgesdk.cluster.pki import Credentials
-    from edgesdk.cluster.pki_authority import Authority
+    from edgesdk.cluster.pki_authority import Authority, IssuedBundle
     from edgesdk.cluster.status import StatusCollector
 
 _LOOK_S, _ASK_S = 1.5, 2.0
@@ -25,6 +27,58 @@ class PushRow(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     node: str
     error: str
+
+
+class InitDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A newly created cluster. *operator_bundle* is used by status, remove and doctor."""
+
+    schema: Literal[1] = 1
+    command: Literal["cluster init"] = "cluster init"
+    directory: str
+    name: str
+    fingerprint: str
+    operator_bundle: str
+
+
+class IssuedDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A newly issued bundle. *revoked* is true if the node's older certificates were revoked."""
+
+    schema: Literal[1] = 1
+    command: Literal["cluster add", "cluster rotate"]
+    node: str
+    number: int
+    role: Literal["node", "operator"]
+    bundle: str
+    expires: datetime
+    revoked: bool
+    told: list[PushRow]
+
+
+class RemovedDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A removed node. *revocations* is the revocation list's number, *told* its recipients."""
+
+    schema: Literal[1] = 1
+    command: Literal["cluster remove"] = "cluster remove"
+    node: str
+    number: int
+    removed: datetime
+    revocations: int
+    told: list[PushRow]
+
+
+def issued_document(
+    command: Any, issued: IssuedBundle, told: Sequence[PushRow] = (), *, revoked: bool = False
+) -> IssuedDocument:
+    return IssuedDocument(
+        command=command,
+        node=issued.subject.node_id,
+        number=issued.subject.number,
+        role=issued.subject.role,
+        bundle=str(issued.bundle),
+        expires=issued.expires,
+        revoked=revoked,
+        told=list(told),
+    )
 
 
 def operator_of(bundle: Path | None) -> Credentials:

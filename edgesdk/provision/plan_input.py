@@ -9,7 +9,7 @@ from typing import Literal
 
 from edgesdk.config import NodeConfig
 from edgesdk.errors import ConfigError, UsageError
-from edgesdk.planner import Problem
+from edgesdk.planner import Plan, Problem, repair, verify
 from edgesdk.planner.cam2 import read_scenarios, scenario_problem
 from edgesdk.planner.plan_file import Estimate, PlanInput, problem_of, read_plan_input
 from edgesdk.planner.prices import PriceList, builtin_prices, read_prices
@@ -84,6 +84,16 @@ def restrict_problem(
             for c in problem.classes
         ),
     )
+
+
+def repair_checked(problem: Problem, before: Plan, lost: list[str]) -> Plan:
+    """Replaces the *lost* machines of *before*. Raises UsageError if it does not fit *problem*."""
+    if faults := verify(problem, before):
+        raise UsageError(
+            f"--lost needs a plan that is valid for the current input: {faults[0]}; replan "
+            "without --lost first"
+        )
+    return repair(problem, before, lost)
 
 
 def _is_json(file: Path, text: str) -> bool:
