@@ -67,9 +67,11 @@ ALLOWED = {
     | {"capture", "graph", "inference", "models"}
     | {"cluster", "planner", "programs", "provision", "scripts", "web"}
     | {"config", "host"},
-    "host": BASE | {"config", "inference", "runtime"},
+    "host": BASE | {"config", "graph", "inference", "listen", "runtime"},
+    "deployment": BASE
+    | {"capture", "cluster", "config", "graph", "history", "models", "runtime", "snapshot"},
     "assembly": BASE
-    | {"inference"}
+    | {"capture", "deployment", "inference"}
     | {
         "cluster",
         "config",

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.runtime import Node
     from edgesdk.runtime.pipeline import FrameHistory
+    from edgesdk.runtime.video_probe import VideoProbe
     from edgesdk.snapshot import PastView
 
 
@@ -26,14 +27,14 @@ def history_of(config: Config) -> FrameHistory | None:
 
 
 def chosen_cameras(
-    config: Config, before: Mapping[str, tuple[str, ...]]
+    config: Config, before: Mapping[str, tuple[str, ...]], probe: VideoProbe | None = None
 ) -> dict[str, tuple[str, ...]]:
     """Returns the cameras that each application's ``where`` query selects."""
     if all(app.where is None for app in config.apps.values()):
         return {}
     from edgesdk.history.criteria import choose_cameras
 
-    return choose_cameras(config, before)
+    return choose_cameras(config, before, probe=probe)
 
 
 def with_cameras(config: Config, chosen: Mapping[str, tuple[str, ...]]) -> Config:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -12,14 +13,22 @@ from edgesdk.runtime.node_spec import state_directory
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.transport import Peer
     from edgesdk.config import ClusterConfig, Config
+    from edgesdk.deployment.service import DeploymentService
     from edgesdk.runtime.agent import Agent
 
 
-def member_of(agent: Agent, config: Config, closing: ExitStack | None = None) -> Member | None:
+def member_of(
+    agent: Agent,
+    config: Config,
+    closing: ExitStack | None = None,
+    deployments: Callable[[Credentials, Callable[[], list[Peer]]], DeploymentService] | None = None,
+) -> Member | None:
     """Creates the node's cluster member; None without a [cluster] table. Raises BundleError.
 
     closing: receives what must be closed when the node stops.
+    deployments: creates the node's deployment service from its credentials and connected peers.
     """
     if config.cluster is None:
         return None
@@ -37,6 +46,9 @@ def member_of(agent: Agent, config: Config, closing: ExitStack | None = None) ->
     }
     if config.serve is not None and config.serve.authority is not None:
         verbs |= invitation_verbs(config.serve.authority, credentials, config.cluster.listen)
+    service = None if deployments is None else deployments(credentials, lambda: member.peers())
+    if service is not None:
+        verbs |= service.verbs()
     for verb in verbs.values():
         if closing is not None and verb.close is not None:
             closing.callback(verb.close)
@@ -47,7 +59,13 @@ def member_of(agent: Agent, config: Config, closing: ExitStack | None = None) ->
         service_class=_service_class(config),
         verbs={name: handler_of(verb) for name, verb in verbs.items()},
     )
-    member.on_joined = roster.note
+
+    def joined(peer: Peer) -> None:
+        roster.note(peer)
+        if service is not None:
+            service.peer_joined(peer)
+
+    member.on_joined = joined
     return member
 
 

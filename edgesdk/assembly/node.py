@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -20,9 +19,14 @@ from edgesdk.runtime.ladders import measured_ns
 from edgesdk.runtime.model_manager import Progress, no_progress
 from edgesdk.runtime.node_spec import Changes, state_directory
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
+from edgesdk.runtime.video_probe import VideoProbe
 
 if TYPE_CHECKING:
+    from edgesdk.capture import CameraStatus
     from edgesdk.cluster.member import Member
+    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.transport import Peer
+    from edgesdk.deployment.service import DeploymentService
     from edgesdk.graph import Application
     from edgesdk.records import RunSummary
     from edgesdk.runtime import Node
@@ -112,6 +116,8 @@ class RunningNode:
         self._source = _source_of(config)
         self._started = False
         self._chosen: dict[str, tuple[str, ...]] = {}
+        self._probe = VideoProbe(self._open_camera)
+        self._deployments: DeploymentService | None = None
         self._ladders_ns: object = None
         self._buffer: ResultBuffer | None = None
         self._web: WebServer | None = None
@@ -171,13 +177,16 @@ class RunningNode:
 
         Unchanged streams keep running. Raises EdgeError, and the node is then unchanged.
         """
+        return self._reload(config, keep_quarantine=False)
+
+    def _reload(self, config: str | Path | Config | None, *, keep_quarantine: bool) -> Changes:
         with self._reloading:
             if self._stopping.is_set():
                 raise UsageError("the node is closed; start a new one with start_node")
             before = self._source
             self._source = before if config is None else _source_of(config)
             try:
-                return self.agent.reload()
+                return self.agent.reload(keep_quarantine=keep_quarantine)
             except BaseException:
                 self._source = before
                 raise
@@ -212,14 +221,43 @@ class RunningNode:
             folder = self._source.parent
         self.agent = Agent(
             self._read,
-            member=partial(member_of, closing=self._parts),
+            member=self._member,
             history=history_of,
             folder=folder,
             assembled=True,
             **options,
         )
         self._parts.callback(self.agent.stop)
-        self.agent.on_reloaded = self._move_web
+        self._parts.callback(self._probe.close)
+        if self._deployments is not None:
+            self._parts.callback(self._deployments.close)
+        self.agent.on_reloaded = self._reloaded
+
+    def _member(self, agent: Agent, config: Config) -> Member | None:
+        def deployments(
+            credentials: Credentials, peers: Callable[[], list[Peer]]
+        ) -> DeploymentService:
+            from edgesdk.deployment.service import DeploymentService
+
+            state = state_directory(config.node)
+            self._deployments = DeploymentService(agent, credentials, state, peers, self._probe)
+            return self._deployments
+
+        return member_of(agent, config, self._parts, deployments)
+
+    def _open_camera(self, name: str, uri: str) -> CameraStatus | None:
+        """Returns the status of the camera *name*, if the node reads it from *uri* in real time."""
+        if not self._started or (camera := self.node.spec.cameras.get(name)) is None:
+            return None
+        status = self.node.pipeline_manager.status(name)
+        is_open = name in self.node.feeds or status.width > 0
+        is_same = camera.uri == uri and not self.node.spec.sources[name].lossless
+        return status if is_open and is_same else None
+
+    def _reloaded(self) -> None:
+        self._move_web()
+        if self._deployments is not None:
+            self._deployments.reloaded()
 
     def _start(self, buffered: bool, progress: Progress, cancel: threading.Event | None) -> None:
         node = self.node
@@ -229,6 +267,8 @@ class RunningNode:
         self.agent.start(progress, cancel)
         self._started = True
         self._serve_pool()  # Before the web UI, because an NVR is waiting.
+        if self._deployments is not None:
+            self._deployments.start()
         self._serve_web(node.config.web.listen)
         if self.agent.standing:
             threading.Thread(target=self._refresh, name="refresh", daemon=True).start()
@@ -237,7 +277,7 @@ class RunningNode:
         config = self._source
         if not isinstance(config, Config):
             config = load_config(config, again=self._started)
-        self._chosen = chosen_cameras(config, self._chosen)
+        self._chosen = chosen_cameras(config, self._chosen, self._probe)
         self._ladders_ns = measured_ns(state_directory(config.node))
         return with_cameras(config, self._chosen)
 
@@ -256,7 +296,7 @@ class RunningNode:
         while not self._stopping.wait(_REFRESH_S):
             try:
                 if self._is_outdated():
-                    self.reload()
+                    self._reload(None, keep_quarantine=True)
             except Exception as error:  # noqa: PERF203
                 if not self._stopping.is_set():
                     log_failed_reload(error)
@@ -268,7 +308,7 @@ class RunningNode:
         return (
             (isinstance(history, ReloadableHistory) and history.wants_retry)
             or measured_ns(state_directory(config.node)) != self._ladders_ns
-            or chosen_cameras(config, self._chosen) != self._chosen
+            or chosen_cameras(config, self._chosen, self._probe) != self._chosen
         )
 
     def _serve_pool(self) -> None:

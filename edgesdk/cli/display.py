@@ -199,6 +199,16 @@ def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> N
                 live.update(render(now, rates), refresh=True)
 
 
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
+    """Prints a table on standard output. Nothing is cut off, or read as markup."""
+    table = Table(box=None, header_style="bold", pad_edge=False)
+    for column in columns:
+        table.add_column(Text(column), overflow="fold")
+    for row in rows:
+        table.add_row(*(Text("" if value is None else str(value)) for value in row))
+    Console(width=None if sys.stdout.isatty() else 10_000).print(table)
+
+
 def answer(document: Any, as_json: bool, *words: str) -> None:
     """Prints *document* on standard output with *as_json*, otherwise *words* on standard error."""
     if as_json:

@@ -55,10 +55,10 @@ def query(
     Example:
       edgesdk query "SELECT count(*) FROM people" --results results.jsonl
     """
-    from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import Archive
     from edgesdk.history.node_history import history_root
     from edgesdk.history.query import ResultTables
+    from edgesdk.host.settings import run_settings
 
     missing: list[str] = []
     for file in results or ():
@@ -90,13 +90,9 @@ def _print_rows(answer: QueryResult, as_json: bool) -> None:
             )
         sys.stdout.flush()
         return
-    from rich.console import Console
-    from rich.table import Table
+    from edgesdk.cli.display import print_table
 
-    table = Table(*answer.columns, box=None, header_style="bold", pad_edge=False)
-    for row in answer.rows:
-        table.add_row(*("" if value is None else str(_shown(value)) for value in row))
-    Console(soft_wrap=not sys.stdout.isatty()).print(table, markup=False)
+    print_table(answer.columns, [list(map(_shown, row)) for row in answer.rows])
 
 
 def why(
@@ -136,10 +132,10 @@ def why(
     """
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.cli.past import open_span, run_over
-    from edgesdk.cli.run import run_settings
     from edgesdk.history.archive import parse_moment
     from edgesdk.history.missed_object import AFTER_NS, BEFORE_NS, trace_object
     from edgesdk.history.node_history import kept_applications
+    from edgesdk.host.settings import run_settings
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:
         with interrupts:

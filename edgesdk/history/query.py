@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -90,14 +90,37 @@ class QueryResult(msgspec.Struct, frozen=True):
     rows: list[tuple[Any, ...]]
 
 
+class CameraRow(NamedTuple):
+    """A row of the table ``cameras``. Unknown video properties are NULL."""
+
+    name: str
+    place: str = ""
+    node: str = ""
+    width: int | None = None
+    height: int | None = None
+    fps: float | None = None
+    codec: str | None = None
+
+
+_CAMERAS = (
+    "CREATE TABLE cameras (name VARCHAR, place VARCHAR, node VARCHAR, width INTEGER, "
+    "height INTEGER, fps DOUBLE, codec VARCHAR)"
+)
+_NO_DETECTIONS = (
+    "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS label, 0::DOUBLE AS score "
+    "WHERE false"
+)
+
+
 class ResultTables:
     """Opens stored results as tables, one for each application. For one thread.
 
-    *files* are JSON lines, or Parquet that :func:`pack_hour` made. *cameras*, names and places, are
-    a table of that name. Raises UsageError where DuckDB is missing, or nothing is there.
+    *files* are JSON lines, or Parquet that :func:`pack_hour` made. *cameras*, each the start of a
+    :class:`CameraRow`, are a table of that name.
+    Raises UsageError where DuckDB is missing, or nothing is there.
     """
 
-    def __init__(self, files: Iterable[Path], cameras: Sequence[tuple[str, str]] = ()) -> None:
+    def __init__(self, files: Iterable[Path], cameras: Sequence[tuple[Any, ...]] = ()) -> None:
         self._database = _connect()
         found = [file for file in files if file.stat().st_size]
         if not found and not cameras:
@@ -110,8 +133,9 @@ class ResultTables:
             self._add(app, theirs)
         self.names = sorted(by_app)
         if cameras and "cameras" not in by_app:
-            self._database.execute("CREATE TABLE cameras (name VARCHAR, place VARCHAR)")
-            self._database.executemany("INSERT INTO cameras VALUES (?, ?)", cameras)
+            rows = [CameraRow(*camera) for camera in cameras]
+            self._database.execute(_CAMERAS)
+            self._database.executemany("INSERT INTO cameras VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
             self.names.append("cameras")
         allowed = ", ".join(_quoted(str(file)) for file in found)
         for setting in (
@@ -127,7 +151,19 @@ class ResultTables:
         """
         if "sightings" in sql and "sightings" not in self.names:
             self._add_sightings()
+        if "detections" in sql.lower() and "detections" not in self.names:
+            self._add_detections()
         return _selected(self._database, sql, self.names)
+
+    def _add_detections(self) -> None:
+        """Adds a table with one row per detection, track or class in any output."""
+        parts = [
+            f"SELECT time, camera, {_quoted(app)}, item.label, item.score FROM (SELECT time, "
+            f"camera, unnest({_name(output)}.items) AS item FROM {_name(app)})"
+            for app, output, _ in self._found()
+        ]
+        union = " UNION ALL ".join([_NO_DETECTIONS, *parts])
+        self._database.execute(f"CREATE OR REPLACE VIEW detections AS {union}")
 
     def _add_sightings(self) -> None:
         """Adds a table with one row per appearance of an identity in a view."""
@@ -305,7 +341,7 @@ class _Question(msgspec.Struct):
     sql: str = ""
     start_ns: int = 0
     step_ns: int = 0
-    cameras: list[tuple[str, str]] = []
+    cameras: list[CameraRow] = []
 
 
 class _Answer(msgspec.Struct):
@@ -320,7 +356,7 @@ def ask(
     *,
     start_ns: int = 0,
     step_ns: int = 0,
-    cameras: Sequence[tuple[str, str]] = (),
+    cameras: Sequence[tuple[Any, ...]] = (),
 ) -> QueryResult:
     """Runs *sql* over *files* in a separate process, to protect the node's memory and CPU time.
 
@@ -328,7 +364,8 @@ def ask(
     step number, the highest object count of any output in that step, and its time in milliseconds.
     Raises UsageError, also after a timeout of one minute.
     """
-    question = _Question([str(file) for file in files], sql, start_ns, step_ns, list(cameras))
+    rows = [CameraRow(*camera) for camera in cameras]
+    question = _Question([str(file) for file in files], sql, start_ns, step_ns, rows)
     try:
         done = subprocess.run(
             [sys.executable, "-c", OF_ITS_OWN],

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from edgesdk.errors import PeerError
 from edgesdk.provision.provider import Ask
-from edgesdk.runtime.programs import CHUNK_BYTES, PackedProgram, pack_program
+from edgesdk.runtime.programs import PackedProgram, pack_program, upload_program
 
 
 class ProgramSender:
@@ -32,12 +32,8 @@ class ProgramSender:
         packed = self._packed[app]
         if packed is None:
             return app
-        piece = {"sha256": packed.sha256, "size": len(packed.data)}
         try:
-            there = self._ask(machine, "program.put", piece)
-            while there < len(packed.data):
-                data = packed.data[there : there + CHUNK_BYTES]
-                there = self._ask(machine, "program.put", {**piece, "offset": there, "data": data})
+            upload_program(packed, lambda piece: self._ask(machine, "program.put", piece))
         except PeerError as error:
             if error.cause != "refused":
                 raise

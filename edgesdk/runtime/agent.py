@@ -1,4 +1,4 @@
-"""Runs a long-lived node from a reloadable configuration file and an optional assignment."""
+"""Runs a long-lived node from a reloadable configuration file, an assignment and deployments."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -29,7 +30,7 @@ from edgesdk.runtime.operator_state import (
     states_of,
 )
 from edgesdk.runtime.pipeline import FrameHistory
-from edgesdk.runtime.programs import ProgramStore
+from edgesdk.runtime.programs import ProgramStore, unload_program, version_of_address
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.stores import check_document
 from edgesdk.verbs import Verb
@@ -114,7 +115,7 @@ def assigned(config: Config, given: NodeAssignment) -> Config:
     for name, app in given.apps.items():
         known_app = apps.get(name)
         if known_app is None:
-            apps[name] = app
+            apps[name] = msgspec.structs.replace(app, isolation=app.isolation or "process")
         elif known_app.app != app.app:
             mistakes.append(
                 f"application {name}: this node's configuration file has {known_app.app}"
@@ -130,6 +131,32 @@ def assigned(config: Config, given: NodeAssignment) -> Config:
     if mistakes:
         raise ConfigError("\n".join(mistakes))
     return msgspec.structs.replace(config, cameras=cameras, apps=apps)
+
+
+class DeployedApplication(NamedTuple):
+    """An application's address on this node, and the patterns of its cameras' names."""
+
+    address: str
+    cameras: tuple[str, ...]
+
+
+def _merged(
+    own: Config, given: NodeAssignment, deployed: Mapping[str, DeployedApplication]
+) -> Config:
+    """Returns what a node runs. Deployments apply to the cameras of its *own* configuration only,
+    and only while that accepts programs. Raises ConfigError."""
+    config = assigned(own, given)
+    apps = dict(config.apps)
+    for name, app in deployed.items() if own.node.programs else ():
+        if name in apps:
+            origin = "this node's configuration" if name in own.apps else "an assignment of manage"
+            raise ConfigError(
+                f"application {name}: {origin} and a deployment both use this name; rename one, "
+                f"or run: edgesdk undeploy {name}"
+            )
+        cameras = (c for c in own.cameras if any(fnmatchcase(c, one) for one in app.cameras))
+        apps[name] = ApplicationConfig(app=app.address, cameras=tuple(cameras), isolation="process")
+    return msgspec.structs.replace(config, apps=apps)
 
 
 def remember(state: Path, document: Mapping[str, Any]) -> None:
@@ -226,8 +253,10 @@ class Agent:
         self._lock = threading.Lock()
         self._own = load()
         self._state = state_directory(self._own.node)
-        self._programs = ProgramStore(self._state / "programs")
+        self._programs = ProgramStore(self._state / "programs", self._assigned_programs)
         self._assigned = NodeAssignment()
+        self._deployed: Mapping[str, DeployedApplication] = {}
+        self._cameras = {name: CameraConfig(uri=uri) for name, uri in (cameras or {}).items()}
         self._states: States = {}
         self.on_reloaded: Callable[[], object] = lambda: None
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
@@ -278,14 +307,15 @@ class Agent:
                 given = recall(self._state, self._folder, self._programs)
                 if given is not None:
                     self._keep_results(given)
-                    self.node.apply(assigned(self._own, given), progress, cancel)
+                    config = assigned(self._own, given)
+                    self.node.apply(config, progress, cancel, keep_quarantine=True)
                     self._assigned = given
             except Cancelled:
                 raise
             except EdgeError as error:
                 log.error("the streams assigned to this node cannot run: %s", error)
 
-    def reload(self) -> Changes:
+    def reload(self, *, keep_quarantine: bool = False) -> Changes:
         """Applies the current configuration file. Unchanged streams keep running.
 
         Raises the errors of :meth:`Node.apply`, including a ConfigError that lists every error. The
@@ -293,7 +323,8 @@ class Agent:
         """
         with self._lock:
             own = self._load()
-            found = self.node.apply(assigned(own, self._assigned))
+            config = _merged(self._with_cameras(own), self._assigned, self._deployed)
+            found = self.node.apply(config, keep_quarantine=keep_quarantine)
             self._own = own
             log.info("configuration reloaded: %s", found)
             if found.restart_needed:
@@ -313,12 +344,14 @@ class Agent:
             given = NodeAssignment()
             if document is not None:
                 given = read_assignments(document, self._folder, self._programs)
+            config = _merged(self.own_config, given, self._deployed)
             states, self._states = self._states, {}
             until = time.monotonic_ns() + WAIT_NS
             self._keep_results(given)
             found = self.node.apply(
-                assigned(self._own, given),
+                config,
                 states=states,
+                keep_quarantine=True,
                 awaiting=dict.fromkeys(given.awaits, until),
             )
             self._assigned = given
@@ -333,12 +366,64 @@ class Agent:
         """Accepts a chunk of a program, see :meth:`ProgramStore.put`. Also raises ProgramError if
         this node does not accept programs.
         """
+        self.check_accepts_programs()
+        return self._programs.put(document)
+
+    def check_accepts_programs(self) -> None:
+        """Raises ProgramError unless this node has opted in to uploaded programs."""
         if not self._own.node.programs:
             raise ProgramError(
                 "this node does not accept programs; to allow them, set programs = true under "
                 "[node]"
             )
-        return self._programs.put(document)
+
+    def deploy(self, name: str, app: DeployedApplication | None) -> Changes:
+        """Runs *app* as *name* in place of an earlier deployment of that name; None removes it.
+
+        Deploying it again unchanged ends a quarantine. Nothing is saved. Raises as :meth:`reload`
+        does.
+        """
+        with self._lock:
+            before = self._deployed.get(name)
+            deployed = {key: one for key, one in self._deployed.items() if key != name}
+            if app is not None:
+                deployed[name] = app
+            config = _merged(self.own_config, self._assigned, deployed)
+            is_other = before is None or app is None or before.address != app.address
+            if before is not None and is_other:
+                unload_program(before.address)
+            try:
+                found = self.node.apply(config, keep_quarantine=app != before)
+            except BaseException:
+                if app is not None and is_other:
+                    unload_program(app.address)
+                raise
+            self._deployed = deployed
+            return found
+
+    def origins(self) -> dict[str, str]:
+        """Returns where each application is from: ``configuration``, ``manage`` or ``deploy``."""
+        known = dict.fromkeys(self._deployed, "deploy")
+        known |= dict.fromkeys(self._assigned.apps, "manage")
+        known |= dict.fromkeys(self._own.apps, "configuration")
+        names = (one.application.name for one in self.node.spec.placements)
+        # An unknown one in the node's configuration is being deployed or assigned right now.
+        return {
+            name: known.get(name, "configuration")
+            for name in names
+            if name in known or name not in self.node.config.apps
+        }
+
+    @property
+    def own_config(self) -> Config:
+        """Returns the configuration without assignments and deployments."""
+        return self._with_cameras(self._own)
+
+    def _with_cameras(self, config: Config) -> Config:
+        return msgspec.structs.replace(config, cameras={**config.cameras, **self._cameras})
+
+    def _assigned_programs(self) -> set[str]:
+        return {version_of_address(app.app) for app in self._assigned.apps.values()}
 
     def read_results(self, document: Any) -> ResultBatch:
         """Returns the next results of ``{"job": NAME, "offset": N}``: see

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import io
 import re
@@ -9,7 +10,7 @@ import shutil
 import sys
 import threading
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -18,7 +19,9 @@ from typing import Annotated, Any
 import msgspec
 
 from edgesdk.errors import ConfigError, ProgramError
+from edgesdk.files import write_atomically
 from edgesdk.graph.application import program_folder
+from edgesdk.graph.place import module_location
 from edgesdk.stores import check_folder, mark_folder
 
 CHUNK_BYTES = 512 << 10
@@ -45,8 +48,8 @@ class PackedProgram:
 def pack_program(address: str) -> PackedProgram | None:
     """Packs the program behind ``FILE.py:NAME``. Returns None for an installed module.
 
-    The archive holds the file and the neighbouring modules that it has imported in this process, or
-    the whole folder if that is a program (see :func:`~edgesdk.graph.application.program_folder`).
+    The archive holds the file and the neighbouring modules that it imports, or the
+    whole folder if that is a program (see :func:`~edgesdk.graph.application.program_folder`).
     Equal files produce identical bytes. Raises ProgramError.
     """
     where, _, name = address.rpartition(":")
@@ -78,15 +81,75 @@ def pack_program(address: str) -> PackedProgram | None:
 
 
 def _imported(file: Path) -> list[Path]:
-    """Returns *file*, and what this process has imported from its folder."""
-    found = {file}
-    for module in list(sys.modules.values()):
+    """Returns *file*, what this process has imported from its folder, and what the import
+    statements of these files name there: those inside functions have not run yet."""
+    waiting, found = [file], set[Path]()
+    for name, module in list(sys.modules.items()):
         path = getattr(module, "__file__", None)
-        if path and path.endswith(".py"):
+        if path and path.endswith(".py") and name.partition(".")[0] != "edgesdk":
             here = Path(path).resolve()
             if here.is_relative_to(file.parent) and "site-packages" not in here.parts:
-                found.add(here)
+                waiting.append(here)
+    while waiting:
+        path = waiting.pop()
+        if path not in found and path.is_relative_to(file.parent):
+            found.add(path)
+            waiting += _named_by(path, file.parent)
     return list(found)
+
+
+def _named_by(file: Path, root: Path) -> Iterator[Path]:
+    """Yields the files below *root* that the import statements of *file* name."""
+    try:
+        tree = ast.parse(file.read_bytes())
+    except (SyntaxError, ValueError, RecursionError):
+        return  # reported when it is imported
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        level, module = getattr(node, "level", 0), getattr(node, "module", None) or ""
+        for alias in node.names:
+            parts = f"{module}.{alias.name}".strip(".").split(".")
+            if level > len(file.parents) or (not level and parts[0] == "edgesdk"):
+                continue
+            folder = file.parents[level - 1] if level else root
+            for part in parts:
+                yield from filter(
+                    Path.is_file, (folder / f"{part}.py", folder / part / "__init__.py")
+                )
+                folder /= part
+
+
+def upload_program(program: PackedProgram, put: Callable[[dict[str, Any]], int]) -> None:
+    """Sends *program* in chunks to *put*, which calls a node's :meth:`ProgramStore.put`."""
+    piece = {"sha256": program.sha256, "size": len(program.data)}
+    there = put(piece)
+    while there < len(program.data):
+        data = program.data[there : there + CHUNK_BYTES]
+        there = put({**piece, "offset": there, "data": data})
+
+
+def version_of_address(address: str) -> str:
+    """Returns the SHA-256 of the uploaded program at *address*; empty for any other application."""
+    found = re.search(r"/([0-9a-f]{64})/[^/]+\Z", address)
+    return found[1] if found else ""
+
+
+def unload_program(address: str) -> None:
+    """Removes the modules of the uploaded program at *address* from this process's import system,
+    so that no other version can import them. Objects that are in use keep working."""
+    if not version_of_address(address):
+        return
+    folder = address.rpartition("/")[0]
+    stale = [
+        name
+        for name, module in list(sys.modules.items())
+        if module_location(module).startswith(folder + "/")
+    ]
+    for name in stale:
+        sys.modules.pop(name, None)
+    with suppress(ValueError):
+        sys.path.remove(folder)
 
 
 def unpack_program(data: bytes, folder: Path) -> None:
@@ -134,10 +197,13 @@ class _Piece(msgspec.Struct, frozen=True):
 
 
 class ProgramStore:
-    """Stores the programs that administrators upload to this node, in *folder*. Thread-safe."""
+    """Stores the programs that administrators upload to this node, in *folder*. Thread-safe.
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    *needed* returns the digests of the programs that must not be evicted.
+    """
+
+    def __init__(self, folder: Path, needed: Callable[[], Collection[str]] = tuple) -> None:
+        self._folder, self._needed = folder, needed
         self._lock = threading.Lock()
 
     def put(self, document: Any) -> int:
@@ -170,13 +236,50 @@ class ProgramStore:
                 part.unlink()
             except OSError as error:
                 raise ProgramError(f"cannot store a program: {error.strerror}") from None
-            if hashlib.sha256(data).hexdigest() != piece.sha256:
-                raise ProgramError("the program does not match its declared SHA-256")
-            unpack_program(data, folder)
-            with suppress(OSError):  # unmarked is version 1 too
-                mark_folder(self._folder, _FORMAT, ProgramError)
-            self._discard_oldest()
+            self._add(piece.sha256, data)
             return piece.size
+
+    def has(self, digest: str) -> bool:
+        return (self._folder / digest).is_dir()
+
+    def add(self, digest: str, data: bytes) -> None:
+        """Stores the whole zip *data*, whose SHA-256 must be *digest*. Raises ProgramError."""
+        with self._lock:
+            check_folder(self._folder, _FORMAT, ProgramError)
+            if not self.has(digest):
+                self._add(digest, data)
+
+    def read(self, digest: str, offset: int) -> bytes:
+        """Returns a chunk of the zip of a stored program. Raises ProgramError."""
+        try:
+            with self._archive(digest).open("rb") as file:
+                file.seek(offset)
+                return file.read(CHUNK_BYTES)
+        except OSError as error:
+            raise ProgramError(f"the program {digest[:12]}: {error.strerror}") from None
+
+    def shortened(self, message: str) -> str:
+        """Returns *message* with the paths of stored files as their authors know them."""
+        return re.sub(rf"[^\s(]*{re.escape(self._folder.name)}/[0-9a-f]{{64}}/", "", message)
+
+    def _archive(self, digest: str) -> Path:
+        return self._folder / f".{digest}.zip"
+
+    def _add(self, digest: str, data: bytes) -> None:
+        if hashlib.sha256(data).hexdigest() != digest:
+            raise ProgramError("the program does not match its declared SHA-256")
+        try:
+            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_atomically(self._archive(digest), data, durable=True)
+            unpack_program(data, self._folder / digest)
+        except OSError as error:
+            raise ProgramError(f"cannot store a program: {error.strerror}") from None
+        except ProgramError:
+            self._archive(digest).unlink(missing_ok=True)
+            raise
+        with suppress(OSError):  # unmarked is version 1 too
+            mark_folder(self._folder, _FORMAT, ProgramError)
+        self._discard_oldest()
 
     def address(self, app: str) -> str:
         """Resolves ``program/SHA256/FILE:NAME`` to the application's file, and returns other
@@ -191,9 +294,11 @@ class ProgramStore:
         return str(self._folder.absolute() / digest / rest)
 
     def _discard_oldest(self) -> None:
-        """Evicts the least recently used programs beyond 64."""
-        found = [path for path in self._folder.iterdir() if not path.name.startswith(".")]
+        """Evicts the least recently used programs beyond 64, not counting needed ones."""
+        needed = self._needed()
+        found = [p for p in self._folder.iterdir() if p.name[0] != "." and p.name not in needed]
         found.sort(key=lambda path: path.stat().st_mtime, reverse=True)
         for path in found[_MAX_PROGRAMS:]:
             with suppress(OSError):
                 shutil.rmtree(path)
+                self._archive(path.name).unlink()

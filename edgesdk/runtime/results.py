@@ -203,6 +203,10 @@ class ResultStream:
         self.last_outputs: dict[str, Any] = {}
         self.last_rung = 0, 1.0
         """The rung number and accuracy of the last record."""
+        self.last_failure = 0, ""
+        """The time and reason of the last failed frame."""
+        self.is_failing = False
+        """Whether no frame has produced a result since then."""
         self._deliver = deliver
         self._order: Sequencer[tuple[FrameInfo, FrameResult]] = Sequencer()
 
@@ -241,6 +245,10 @@ class ResultStream:
         else:
             declared = [(s, _with_output(made, name, values[i])) for s, name, i in requested.sinks]
         result = FrameResult(made, outputs, declared, task.regions_of(app))
+        if end.state == "failed":
+            self.last_failure, self.is_failing = (now_ns, end.reason or ""), True
+        elif outputs is not None:
+            self.is_failing = False
         if self.channel.close(task.info, end):
             self.last_rung = made.rung, made.accuracy
             if made.outputs is not None:

@@ -1,0 +1,157 @@
+"""``edgesdk deploy``, ``undeploy``, ``apps`` and ``cameras``: applications across a cluster."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Annotated
+
+from typer import Argument, Exit, Option
+
+from edgesdk import deployment
+from edgesdk.cli.display import print_table
+from edgesdk.cli.options import Bundle, Json, Peers, duration_option
+from edgesdk.deployment.health import WATCH_S
+from edgesdk.errors import UsageError
+from edgesdk.records import print_line
+
+Patterns = Annotated[
+    list[str] | None,
+    Option("--cameras", metavar="PATTERN", help="Camera names, such as 'door*'. Repeatable."),
+]
+Where = Annotated[
+    str,
+    Option(
+        metavar="SQL",
+        help="A condition on name, node, place, width, height, fps and codec, or a SELECT of "
+        "camera names. Stored results are tables.",
+    ),
+]
+
+
+def deploy(
+    app: Annotated[
+        str, Argument(metavar="APP", help="FILE.py:NAME. With --rollback: the deployed name.")
+    ],
+    cameras: Patterns = None,
+    where: Where = "",
+    name: Annotated[
+        str | None, Option("--name", metavar="NAME", help="Deploy under another name.")
+    ] = None,
+    rollback: Annotated[bool, Option("--rollback", help="Return to the previous version.")] = False,
+    watch: Annotated[
+        float, duration_option(least=0, help="Longest time to check the first frames on each node.")
+    ] = WATCH_S,
+    allow_empty: Annotated[
+        bool, Option("--allow-empty", help="Deploy even if no camera matches yet.")
+    ] = False,
+    bundle: Bundle = None,
+    peer: Peers = None,
+    as_json: Json = False,
+) -> None:
+    """Deploy an application to the cameras that the cluster's nodes have.
+
+    Nodes are updated one by one. At the first failure the rollout stops, with exit code 1.
+
+    \b
+    Example:
+      edgesdk deploy people.py:people --cameras 'door*' --bundle operator.bundle
+      edgesdk deploy --rollback people
+    """
+    if rollback and (cameras or where or name):
+        raise UsageError("--rollback restores the cameras too: omit --cameras, --where and --name")
+    cluster = deployment.connect(bundle, peer)
+    if rollback:
+        report = deployment.rollback(cluster, app, watch=watch, on_node=_show)
+    else:
+        report = deployment.deploy(
+            cluster,
+            app,
+            cameras=cameras or (),
+            where=where,
+            name=name,
+            watch=watch,
+            allow_empty=allow_empty,
+            on_node=_show,
+        )
+    _finish(report, as_json)
+
+
+def undeploy(
+    app: Annotated[str, Argument(metavar="NAME", help="The name that edgesdk apps lists.")],
+    bundle: Bundle = None,
+    peer: Peers = None,
+    as_json: Json = False,
+) -> None:
+    """Remove a deployed application from every node.
+
+    \b
+    Example:
+      edgesdk undeploy people
+    """
+    _finish(deployment.undeploy(deployment.connect(bundle, peer), app, on_node=_show), as_json)
+
+
+def apps(bundle: Bundle = None, peer: Peers = None, as_json: Json = False) -> None:
+    """Show the version, state and errors of each application on each node.
+
+    \b
+    Example:
+      edgesdk apps --bundle operator.bundle
+    """
+    report = deployment.list_applications(deployment.connect(bundle, peer))
+    if as_json:
+        print_line(report)
+        return
+    rows = [
+        (r.app, r.node, r.origin, r.version[:12], r.state, ",".join(r.cameras), r.failed, r.error)
+        for r in report.applications
+    ]
+    print_table(("app", "node", "origin", "version", "state", "cameras", "failed", "error"), rows)
+    _list(report.missing | report.notes)
+
+
+def cameras(
+    cameras: Patterns = None,
+    where: Where = "",
+    bundle: Bundle = None,
+    peer: Peers = None,
+    as_json: Json = False,
+) -> None:
+    """List the cluster's cameras, or those that match.
+
+    \b
+    Example:
+      edgesdk cameras --where "place = 'hall' AND width >= 1280"
+    """
+    report = deployment.list_cameras(deployment.connect(bundle, peer), cameras or (), where)
+    if as_json:
+        print_line(report)
+        return
+    columns = ("name", "node", "place", "width", "height", "fps", "codec")
+    print_table(columns, [[getattr(one, name) for name in columns] for one in report.cameras])
+    _list(report.missing)
+
+
+def _list(notes: Mapping[str, str]) -> None:
+    for subject, note in notes.items():
+        print(f"{subject}: {note}")
+
+
+def _show(one: deployment.NodeOutcome) -> None:
+    runs = f"runs {one.version[:12]} on {', '.join(one.cameras) or 'no camera'}"
+    if not one.cameras and one.state in ("failed", "not attempted"):
+        runs = f"runs {one.version[:12]}"
+    parts = (one.state, runs if one.version else "", one.detail)
+    print(f"{one.node}: {'; '.join(filter(None, parts))}", file=sys.stderr, flush=True)
+
+
+def _finish(report: deployment.DeploymentReport, as_json: bool) -> None:
+    if as_json:
+        print_line(report)
+    if not report.complete:
+        # Not raised, because --json would then print a second document.
+        print(f"error: {report.summary}", file=sys.stderr)
+        raise Exit(1)
+    if not as_json:
+        print(report.summary)

@@ -1,0 +1,70 @@
+"""Lists and selects a node's cameras for deployments and for cluster-wide queries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.deployment.documents import CameraQuestion
+from edgesdk.deployment.peers import PeerExchange
+from edgesdk.deployment.records import Release, converted
+from edgesdk.errors import UsageError
+from edgesdk.history.criteria import camera_rows, needs_video, select_cameras
+from edgesdk.history.query import CameraRow, lacks_results
+from edgesdk.runtime.video_probe import VideoProbe
+from edgesdk.verbs import Verb
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.agent import Agent
+
+_QUESTION_BYTES = 8 << 20  # tens of thousands of cameras
+
+
+def matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+class NodeCameras:
+    """Answers for the configured cameras of the node *name*, which *agent* runs. Thread-safe."""
+
+    def __init__(self, name: str, agent: Agent, probe: VideoProbe, peers: PeerExchange) -> None:
+        self._name, self._agent, self._probe, self._peers = name, agent, probe, peers
+
+    def verbs(self) -> dict[str, Verb]:
+        return {
+            "cameras.list": Verb(self._list, for_nodes=True),
+            "cameras.select": Verb(self._answer, most_bytes=_QUESTION_BYTES),
+        }
+
+    def selected_by(self, release: Release) -> tuple[str, ...]:
+        """Returns the cameras that the query of *release* selects now, if it has one. Raises
+        UsageError."""
+        if not release.where:
+            return ()
+        video = needs_video(release.where)
+        try:
+            found = self._select(release.where, lambda: self._peers.cameras(video=video))
+        except UsageError as error:
+            if lacks_results(str(error)):
+                return ()
+            raise UsageError(f"where: {error}") from None
+        return tuple(name for name in found if matches(name, release.patterns))
+
+    def _rows(self, video: bool) -> list[CameraRow]:
+        return camera_rows(self._agent.own_config, self._name, self._probe if video else None)
+
+    def _select(self, where: str, others: Callable[[], Sequence[CameraRow]]) -> list[str]:
+        own = self._rows(needs_video(where))
+        found = select_cameras(self._agent.own_config, where, own, others)
+        return [row.name for row in own if row.name in found]
+
+    def _list(self, body: Any) -> list[CameraRow]:
+        asked = converted(body, CameraQuestion)
+        if asked.deployable and not self._agent.own_config.node.programs:
+            return []
+        return self._rows(asked.video)
+
+    def _answer(self, body: Any) -> list[str]:
+        asked = converted(body, CameraQuestion)
+        return self._select(asked.where, lambda: [r for r in asked.cameras if r.node != self._name])

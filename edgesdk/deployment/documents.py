@@ -1,0 +1,142 @@
+"""The reports of the deployment commands, and the messages that they are made from."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from edgesdk.deployment.records import SignedRecord, Where
+from edgesdk.history.query import CameraRow
+
+MAX_WATCH_S = 3600.0
+
+
+class ApplicationStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes one application on one node.
+
+    Attributes:
+        origin: ``deploy``, ``manage`` (an assignment) or ``configuration``.
+        version: The SHA-256 of the program that runs; empty for a file on the node.
+        state: See docs/applications.md.
+        ok: Frames with a result since the node started; *failed* counts those that failed.
+        error: The latest error, or why the node does not run the version that it should.
+    """
+
+    app: str
+    node: str
+    origin: str
+    version: str = ""
+    state: str
+    cameras: list[str] = []
+    ok: int = 0
+    failed: int = 0
+    error: str = ""
+
+
+class ApplicationsReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of ``edgesdk apps --json``.
+
+    Attributes:
+        missing: By node, why it did not answer.
+        notes: By application, what an administrator should do about it.
+    """
+
+    schema: Literal[1] = 1
+    command: Literal["apps"] = "apps"
+    applications: list[ApplicationStatus]
+    missing: dict[str, str] = {}
+    notes: dict[str, str] = {}
+
+
+class ClusterCamera(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes a camera. Its video properties are None if it has delivered no frame."""
+
+    name: str
+    node: str
+    place: str
+    width: int | None
+    height: int | None
+    fps: float | None
+    codec: str | None
+
+
+class CamerasReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of ``edgesdk cameras --json``. *missing* tells why a node did not answer."""
+
+    schema: Literal[1] = 1
+    command: Literal["cameras"] = "cameras"
+    cameras: list[ClusterCamera]
+    missing: dict[str, str] = {}
+
+
+OutcomeState = Literal[
+    "updated", "unchanged", "removed", "failed", "not attempted", "offline", "refused", "too old"
+]
+
+
+class NodeOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """Tells what a command did on one node.
+
+    Attributes:
+        version: The version that the node runs afterwards; empty if none, or if it is unknown.
+        verified: The version produced results here, and no frame failed.
+    """
+
+    node: str
+    state: OutcomeState
+    version: str = ""
+    cameras: list[str] = []
+    verified: bool = False
+    detail: str = ""
+
+
+class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of ``edgesdk deploy --json`` and ``edgesdk undeploy --json``.
+
+    Attributes:
+        version: The version that was rolled out; empty if the application was removed.
+        cameras: The patterns of its cameras, and *where* their query.
+        complete: False if the rollout stopped at a failure.
+        summary: The result and the next step, as a sentence.
+    """
+
+    schema: Literal[1] = 1
+    command: Literal["deploy", "deploy --rollback", "undeploy"]
+    app: str
+    version: str = ""
+    cameras: list[str] = []
+    where: str = ""
+    complete: bool
+    nodes: list[NodeOutcome]
+    summary: str
+
+
+class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
+    """The response to ``deploy.status``. *programs* tells whether the node has opted in."""
+
+    programs: bool
+    applications: list[ApplicationStatus]
+    records: list[SignedRecord]
+
+
+class TrialRequest(msgspec.Struct, frozen=True):
+    """The body of ``deploy.try``: a record for this node, and the longest time to watch it."""
+
+    record: SignedRecord
+    watch_s: Annotated[float, msgspec.Meta(ge=0, le=MAX_WATCH_S)]
+
+
+class CameraQuestion(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of ``cameras.list`` and ``cameras.select``.
+
+    Attributes:
+        video: Measure video properties.
+        deployable: List no cameras unless the node accepts programs.
+        cameras: The cluster's cameras, which *where* sees.
+    """
+
+    video: bool = False
+    deployable: bool = False
+    where: Where = ""
+    cameras: list[CameraRow] = []

@@ -1,0 +1,117 @@
+"""Reads an application's state on this node, and judges a new version by its first frames."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING, NamedTuple
+
+from edgesdk.capture import CameraState
+from edgesdk.errors import Cancelled, ProgramError
+from edgesdk.snapshot import ApplicationHealth
+
+if TYPE_CHECKING:
+    from edgesdk.runtime import Node
+
+WATCH_S = 10.0
+"""The default for the longest time that a new version is watched on each node."""
+
+# A version passes early once it has run for this share of that time, with one result per second
+# of it on each camera.
+_LEAST_SHARE = 0.2
+# A first frame may take this much longer than its deadline before its operator counts as hung.
+_GRACE_S = 5.0
+_POLL_S = 0.05
+
+
+class FrameTotals(NamedTuple):
+    """Counts an application's frames on one camera. *ok* includes late results."""
+
+    ok: int
+    failed: int
+    passed: int
+
+
+def cameras_of(node: Node, app: str) -> list[str]:
+    return [camera for name, camera in node.spec.pairs if name == app]
+
+
+def totals_of(node: Node, app: str) -> dict[str, FrameTotals]:
+    """Returns the counts since the node started, for the cameras that *app* runs on now."""
+    found = {}
+    for camera in cameras_of(node, app):
+        if (stream := node.result_streams.get((app, camera))) is not None:
+            counts = stream.channel.counts.snapshot()
+            found[camera] = FrameTotals(counts.ok + counts.late, counts.failed, counts.passed)
+    return found
+
+
+def health_of(node: Node, app: str) -> ApplicationHealth:
+    return node.health().get(app, ApplicationHealth())
+
+
+def state_of(node: Node, app: str) -> tuple[str, str]:
+    """Returns the state of *app* and its latest error, if any."""
+    cameras, health = cameras_of(node, app), health_of(node, app)
+    if not cameras and not health.is_faulty:
+        return "idle", ""
+    if health.state == "running":
+        if failure := _last_failure(node, app, current=True):
+            return "failing", failure
+        statuses = {camera: node.pipeline_manager.status(camera) for camera in cameras}
+        if all(one.state is not CameraState.STREAMING for one in statuses.values()):
+            reasons = (f"{name}: {s.reason or s.state.value}" for name, s in statuses.items())
+            return "waiting", "; ".join(reasons)
+    return health.state, _error(health)
+
+
+def _error(health: ApplicationHealth) -> str:
+    return ": ".join(filter(None, (health.operator, health.error)))
+
+
+def _last_failure(node: Node, app: str, *, current: bool = False) -> str:
+    """Returns why a frame of *app* last failed; with *current*, only if none succeeded since."""
+    streams = (node.result_streams.get((app, camera)) for camera in cameras_of(node, app))
+    failures = [one.last_failure for one in streams if one and (one.is_failing or not current)]
+    return max(failures, default=(0, ""))[1]
+
+
+def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.Event) -> bool:
+    """Watches *app*, which has just started, for up to *seconds*. Returns whether it produced a
+    result; it cannot if no frame reaches it.
+
+    Raises ProgramError if a frame fails or none of its frames completes, and Cancelled.
+    """
+    before, began = totals_of(node, app), time.monotonic()
+    if not before or not seconds or node.plan is None:
+        return False
+    restarts = health_of(node, app).restarts
+    patience = seconds + node.plan.applications[app].deadline_ns / 1e9 + _GRACE_S
+    while not cancel.wait(_POLL_S):
+        elapsed = time.monotonic() - began
+        since = [
+            FrameTotals(*(now - then for now, then in zip(totals, before[camera], strict=True)))
+            for camera, totals in totals_of(node, app).items()
+            if camera in before
+        ]
+        health = health_of(node, app)
+        if any(one.failed for one in since):
+            raise ProgramError(f"it failed on its first frames: {_last_failure(node, app)}")
+        if health.restarts > restarts or health.state in ("restarting", "quarantined"):
+            raise ProgramError(f"its worker failed on the first frames: {_error(health)}")
+        if elapsed >= seconds * _LEAST_SHARE and all(one.ok >= seconds for one in since):
+            return True
+        if elapsed < seconds:
+            continue
+        if any(one.ok for one in since) and not health.is_faulty:
+            return True
+        passed = sum(one.passed for one in since)
+        if not passed:
+            return False
+        if elapsed >= patience:
+            raise ProgramError(
+                f"{sum(one.ok for one in since)} of its first {passed} frames produced a result "
+                f"within {elapsed:.0f} s: "
+                + (_error(health) or "an operator hangs, or the node is overloaded")
+            )
+    raise Cancelled("the node was stopped")

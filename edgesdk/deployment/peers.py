@@ -1,0 +1,182 @@
+"""What nodes fetch from each other: deployment records, programs and camera lists.
+
+Nothing from a peer is trusted. Records are verified by the store, and programs by the SHA-256 in
+such a record.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.transport import request
+from edgesdk.cluster.transport_client import Addressee
+from edgesdk.deployment.documents import CameraQuestion
+from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecord, converted
+from edgesdk.deployment.store import DeploymentStore
+from edgesdk.errors import EdgeError, ProgramError
+from edgesdk.history.query import CameraRow
+from edgesdk.runtime.programs import ProgramStore
+from edgesdk.verbs import Verb
+
+log = logging.getLogger(__name__)
+
+_TIMEOUT_S = 5.0
+_CAMERAS_S = 30.0  # the peer may have to open its cameras
+_AT_ONCE = 16
+_MAX_NODES = 4096
+
+
+class _Known(msgspec.Struct, frozen=True):
+    orders: dict[str, RecordOrder]
+    revocations: int
+
+
+class _News(msgspec.Struct, frozen=True):
+    records: list[SignedRecord]
+    revocations: bytes = b""
+
+
+class _Chunk(msgspec.Struct, frozen=True):
+    sha256: Digest
+    offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+
+
+class _Member(NamedTuple):
+    node_id: str
+    address: tuple[str, int]
+
+
+class PeerExchange:
+    """Serves and fetches deployments for the node with *credentials*. Thread-safe.
+
+    *peers* returns the nodes that it is connected to.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        peers: Callable[[], Sequence[Addressee]],
+        store: DeploymentStore,
+        programs: ProgramStore,
+    ) -> None:
+        self._credentials, self.peers = credentials, peers
+        self._store, self._programs = store, programs
+        self._ignored = ""
+
+    def verbs(self) -> dict[str, Verb]:
+        return {
+            "deploy.records": Verb(self._news, for_nodes=True),
+            "deploy.program": Verb(self._chunk, for_nodes=True),
+        }
+
+    def pull(self, peers: Sequence[Addressee]) -> None:
+        """Stores the records of *peers* that are later than this node's."""
+        revocations = self._credentials.revocations
+        orders = {name: entry.signed.order() for name, entry in self._store.entries.items()}
+        answers = self._ask_all(peers, "deploy.records", _Known(orders, revocations.number), _News)
+        # Revocations first: a node that was offline may not know that a signer was removed.
+        for node, news in answers.items():
+            if news.revocations:
+                self._take(node, revocations.offer, news.revocations)
+        for node, news in answers.items():
+            for signed in news.records:
+                self._take(node, self._store.offer, signed)
+
+    def fetch_program(self, release: Release) -> None:
+        """Fetches the program of *release* from a peer, unless it is here. Raises ProgramError."""
+        if not release.size or self._programs.has(release.version):
+            return
+        for peer in self.peers():
+            try:
+                data = self._download(peer, release)
+            except EdgeError as error:
+                log.debug("no program from %s: %s", peer.node_id, error)
+                continue
+            self._programs.add(release.version, data)
+            return
+        raise ProgramError(
+            f"neither this node nor a reachable peer has version {release.version[:12]}; deploy "
+            "it again from its source"
+        )
+
+    def cameras(self, *, video: bool) -> list[CameraRow]:
+        """Returns the cameras of the other reachable nodes that accept programs."""
+        members: dict[str, Addressee] = {peer.node_id: peer for peer in self.peers()}
+        new: Sequence[Addressee] = list(members.values())
+        while new and len(members) < _MAX_NODES:  # a node is connected to only some of the others
+            lists = self._ask_all(new, "history.members", None, list[tuple[str, str, int]])
+            named = {n: _Member(n, (host, port)) for one in lists.values() for n, host, port in one}
+            new = [one for name, one in named.items() if name not in members][:_MAX_NODES]
+            members |= {one.node_id: one for one in new}
+        members.pop(self._credentials.node_id, None)
+        question = CameraQuestion(video=video, deployable=True)
+        answers = self._ask_all(
+            list(members.values()), "cameras.list", question, list[CameraRow], _CAMERAS_S
+        )
+        return [row._replace(node=node) for node, rows in answers.items() for row in rows]
+
+    def _take(self, node: str, offer: Callable[[Any], object], item: object) -> None:
+        try:
+            offer(item)
+        except EdgeError as error:
+            if str(error) != self._ignored:
+                log.warning("ignored a deployment from %s: %s", node, error)
+            self._ignored = str(error)
+
+    def _download(self, peer: Addressee, release: Release) -> bytes:
+        data = bytearray()
+        while len(data) < release.size:
+            asked = _Chunk(release.version, len(data))
+            chunk = converted(self._ask(peer, "deploy.program", asked, _TIMEOUT_S), bytes)
+            if not chunk:
+                break
+            data += chunk
+        if hashlib.sha256(data).hexdigest() != release.version:
+            raise ProgramError("its copy does not match the SHA-256 in the record")
+        return bytes(data)
+
+    def _news(self, body: Any) -> _News:
+        known, revocations = converted(body, _Known), self._credentials.revocations
+        records = [
+            entry.signed
+            for name, entry in self._store.entries.items()
+            if name not in known.orders or entry.signed.order() > known.orders[name]
+        ]
+        return _News(records, revocations.der if revocations.number > known.revocations else b"")
+
+    def _chunk(self, body: Any) -> bytes:
+        asked = converted(body, _Chunk)
+        return self._programs.read(asked.sha256, asked.offset)
+
+    def _ask(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
+        return request(
+            self._credentials, peer.address, verb, body, timeout=seconds, expected=peer.node_id
+        )
+
+    def _ask_all(
+        self,
+        peers: Sequence[Addressee],
+        verb: str,
+        body: Any,
+        kind: Any,
+        seconds: float = _TIMEOUT_S,
+    ) -> Mapping[str, Any]:
+        """Returns the valid responses by node. Nodes of release 9540f5f refuse these verbs."""
+
+        def ask(peer: Addressee) -> Any:
+            try:
+                return converted(self._ask(peer, verb, body, seconds), kind)
+            except EdgeError as error:
+                log.debug("%s of %s: %s", verb, peer.node_id, error)
+                return None
+
+        with ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="deployment") as pool:
+            answers = zip(peers, pool.map(ask, peers), strict=True)
+            return {peer.node_id: answer for peer, answer in answers if answer is not None}

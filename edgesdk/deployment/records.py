@@ -1,0 +1,181 @@
+"""The signed record that states which version of an application each node must run. Pure.
+
+Records travel from node to node, so they carry an administrator's signature, and the later of two
+always wins. A version that is still being rolled out appears only in *pins*, which name the nodes
+that have passed it: passing on the record of a stopped rollout therefore changes no other node.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import datetime
+from typing import Annotated, Any, Literal, TypeVar
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from edgesdk.cluster.pki import Credentials, subject_of
+from edgesdk.config import Name
+from edgesdk.errors import BundleError, MalformedMessage, PeerError
+from edgesdk.runtime.programs import MAX_ZIP_BYTES
+
+# Separates these signatures from everything else that the key signs, such as TLS handshakes.
+_CONTEXT = b"edgesdk deployment record\0"
+
+Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+Patterns = Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=1024)]
+Where = Annotated[str, Meta(max_length=10_000)]
+RecordOrder = tuple[int, int, str]
+T = TypeVar("T")
+
+
+class Release(msgspec.Struct, frozen=True, kw_only=True):
+    """A version of an application, and the cameras that it is for.
+
+    Attributes:
+        version: The SHA-256 of the program's zip file; for an installed module, of its address.
+        size: The zip file's size in bytes; 0 for an installed module.
+        address: ``program/SHA256/FILE.py:NAME`` or ``package.module:NAME``.
+        cameras: Patterns of camera names. If empty, *declared* applies.
+        where: A query that the cameras must satisfy too.
+        declared: The patterns in the application's code.
+    """
+
+    version: Digest
+    size: Annotated[int, Meta(ge=0, le=MAX_ZIP_BYTES)]
+    address: Annotated[str, Meta(max_length=4096)]
+    cameras: Patterns = ()
+    where: Where = ""
+    declared: Patterns = ("*",)
+
+    @property
+    def patterns(self) -> tuple[str, ...]:
+        return self.cameras or self.declared
+
+
+class ReleasePin(msgspec.Struct, frozen=True):
+    """The *nodes* that an unfinished rollout has brought to *release*."""
+
+    release: Release
+    nodes: tuple[str, ...]
+
+
+class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The desired state of one application in the cluster with the fingerprint *cluster*.
+
+    Attributes:
+        revision: Grows with each command. *step* grows with each node of its rollout.
+        current: The last release whose rollout finished.
+        previous: The release that a rollback returns to.
+        removed: The application was undeployed. Otherwise, without *current*, nodes that are not
+            pinned keep what they run.
+    """
+
+    schema: Literal[1] = 1
+    cluster: str
+    name: Name
+    revision: Annotated[int, Meta(ge=0)] = 0
+    step: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    current: Release | None = None
+    previous: Release | None = None
+    removed: bool = False
+    pins: tuple[ReleasePin, ...] = ()
+
+    def release_for(self, node: str, running: Release | None = None) -> Release | None:
+        """Returns what *node* must run, given that it has *running*."""
+        pinned = next((pin.release for pin in self.pins if node in pin.nodes), None)
+        return pinned or self.current or (None if self.removed else running)
+
+    def releases(self) -> list[Release]:
+        named = (self.current, self.previous, *(pin.release for pin in self.pins))
+        return [release for release in named if release is not None]
+
+    def begun(self, now_ms: int) -> DeploymentRecord:
+        """Returns the first record of a new command.
+
+        The clock orders it after commands that only unreachable nodes know of.
+        """
+        return replace(self, revision=max(self.revision + 1, now_ms), step=0)
+
+    def pinned(self, node: str, release: Release) -> DeploymentRecord:
+        """Returns the next step of a rollout, in which *node* runs *release*."""
+        nodes = {pin.release: [n for n in pin.nodes if n != node] for pin in self.pins}
+        if release != self.current:
+            nodes[release] = [*nodes.pop(release, ()), node]
+        pins = tuple(ReleasePin(one, tuple(names)) for one, names in nodes.items() if names)
+        return replace(self, step=self.step + 1, pins=pins)
+
+    def finished(self, release: Release | None) -> DeploymentRecord:
+        """Returns the last step of a rollout, in which every node runs *release*, or nothing."""
+        earlier = (one for one in (self.current, self.previous) if one and one != release)
+        return replace(
+            self,
+            step=self.step + 1,
+            current=release,
+            previous=next(earlier, None),
+            removed=release is None,
+            pins=(),
+        )
+
+
+class SignedRecord(msgspec.Struct, frozen=True):
+    """A record as JSON, with its signer's certificate in DER and ECDSA signature."""
+
+    payload: Annotated[bytes, Meta(max_length=512 << 10)]
+    certificate: Annotated[bytes, Meta(max_length=4096)]
+    signature: Annotated[bytes, Meta(max_length=256)]
+
+    def record(self) -> DeploymentRecord:
+        """Decodes the record without verifying it. Raises MalformedMessage."""
+        try:
+            return msgspec.json.decode(self.payload, type=DeploymentRecord)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise MalformedMessage(f"unreadable deployment record: {error}") from None
+
+    def order(self) -> RecordOrder:
+        """Returns a key that sorts records in the same order on every node."""
+        record = self.record()
+        return record.revision, record.step, hashlib.sha256(self.payload).hexdigest()
+
+    def verify(self, credentials: Credentials, now: datetime) -> DeploymentRecord:
+        """Returns the record if an administrator of the cluster of *credentials* signed it, whose
+        certificate is valid and not revoked at *now*. Raises MalformedMessage."""
+        try:
+            certificate = x509.load_der_x509_certificate(self.certificate)
+            credentials.check(certificate, now)
+            signer, key = subject_of(certificate), certificate.public_key()
+            if signer.role != "operator" or not isinstance(key, ec.EllipticCurvePublicKey):
+                raise ValueError(f"{signer.node_id} is not an administrator")
+            key.verify(self.signature, _CONTEXT + self.payload, ec.ECDSA(hashes.SHA256()))
+        except InvalidSignature:
+            raise MalformedMessage("the deployment record's signature is invalid") from None
+        except (ValueError, x509.InvalidVersion, BundleError, PeerError) as error:
+            raise MalformedMessage(
+                f"the signer of the deployment record is not trusted: {error}"
+            ) from None
+        record = self.record()
+        if record.cluster != credentials.fingerprint:
+            raise MalformedMessage("the deployment record belongs to another cluster")
+        return record
+
+
+def sign(record: DeploymentRecord, credentials: Credentials) -> SignedRecord:
+    payload = msgspec.json.encode(record)
+    return SignedRecord(
+        payload,
+        credentials.certificate.public_bytes(serialization.Encoding.DER),
+        credentials.key.sign(_CONTEXT + payload, ec.ECDSA(hashes.SHA256())),
+    )
+
+
+def converted(message: Any, kind: type[T]) -> T:
+    """Validates a request or a response. Raises MalformedMessage."""
+    try:
+        return msgspec.convert(message, kind)
+    except msgspec.ValidationError as error:
+        raise MalformedMessage(f"malformed deployment message: {error}") from None

@@ -1,0 +1,322 @@
+"""Deploys, rolls back and removes an application, node by node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from edgesdk.cluster.broadcast import ClusterNodes
+from edgesdk.config import Name
+from edgesdk.deployment.documents import (
+    MAX_WATCH_S,
+    DeploymentReport,
+    NodeOutcome,
+    OutcomeState,
+    TrialRequest,
+)
+from edgesdk.deployment.health import WATCH_S
+from edgesdk.deployment.packing import pack_application
+from edgesdk.deployment.records import DeploymentRecord, Release, converted, sign
+from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
+from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
+from edgesdk.runtime.programs import PackedProgram, upload_program
+
+Command = Literal["deploy", "deploy --rollback", "undeploy"]
+OnNode = Callable[[NodeOutcome], object]
+
+_REQUEST_S = 20.0
+_TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models
+_NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
+_ORIGINS = {"configuration": "its configuration", "manage": "an assignment of edgesdk manage"}
+
+
+def deploy(
+    cluster: ClusterNodes,
+    app: str,
+    *,
+    cameras: Sequence[str] = (),
+    where: str = "",
+    name: str | None = None,
+    watch: float = WATCH_S,
+    allow_empty: bool = False,
+    on_node: OnNode = lambda outcome: None,
+) -> DeploymentReport:
+    """Deploys or updates an application, one node at a time, and stops at the first failure.
+
+    Args:
+        cluster: The result of :func:`connect`.
+        app: ``FILE.py:NAME``, or ``package.module:NAME`` if it is installed on the nodes.
+        cameras: Patterns of camera names. With neither these nor *where*, an update keeps its
+            selection, and a new application gets the cameras that its code names, or all.
+        where: A condition or a SELECT that the cameras must satisfy.
+        name: The application's name in results. Default: the name in its code.
+        watch: The longest time in seconds to watch the first frames on each node.
+        allow_empty: Deploy even if no camera matches yet.
+        on_node: Called with each node's outcome as soon as it is known.
+
+    Returns:
+        The outcome on each node. ``complete`` is false if a node failed.
+
+    Raises:
+        EdgeError: The arguments or the application are invalid, or no node can take it. No node
+            was changed.
+    """
+    patterns, packed = patterns_of(cameras), pack_application(app)
+    name = _checked_name(packed.name if name is None else name)
+    rollout = _Rollout(cluster, "deploy", name, on_node)
+    rollout.check_name_is_free()
+    record, where = rollout.record, where.strip()
+    earlier = record.current or (record.pins[-1].release if record.pins else None)
+    if earlier is not None and not patterns and not where:
+        patterns, where = earlier.cameras, earlier.where
+    program = packed.program
+    fields = {"version": program.sha256, "size": len(program.data), "address": program.address}
+    try:
+        release = msgspec.convert(
+            {**fields, "cameras": patterns, "where": where, "declared": packed.patterns}, Release
+        )
+    except msgspec.ValidationError as error:
+        raise UsageError(f"the selection of cameras is too long: {error}") from None
+    # An empty selection is probably a typo, unless it is in force or offline nodes may match it.
+    if earlier is None:
+        allow_empty |= any(why != TOO_OLD for why in rollout.survey.missing.values())
+    else:
+        allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
+    return rollout.run(release, watch, program, allow_empty=allow_empty)
+
+
+def rollback(
+    cluster: ClusterNodes,
+    name: str,
+    *,
+    watch: float = WATCH_S,
+    on_node: OnNode = lambda outcome: None,
+) -> DeploymentReport:
+    """Undoes the last command that changed the application *name*, as :func:`deploy` would.
+
+    After a stopped rollout, the nodes that it changed return to the version of the others.
+    Otherwise all return to the previous version and its cameras. Raises UsageError if there is
+    none.
+    """
+    rollout = _Rollout(cluster, "deploy --rollback", _checked_name(name), on_node)
+    rollout.check_is_deployed()
+    record = rollout.record
+    if not record.revision and name in rollout.survey.untrusted:
+        raise UsageError(f"{name}: {rollout.survey.untrusted[name]}; deploy it from its source")
+    release = record.current if record.pins else record.previous
+    if release is not None:
+        return rollout.run(release, watch)
+    if not record.pins:
+        raise UsageError(f"{name} has no previous version; to remove it: edgesdk undeploy {name}")
+    return rollout.remove()
+
+
+def undeploy(
+    cluster: ClusterNodes, name: str, *, on_node: OnNode = lambda outcome: None
+) -> DeploymentReport:
+    """Removes the application *name* from every node. Its stored results stay. Raises UsageError if
+    it was never deployed."""
+    rollout = _Rollout(cluster, "undeploy", _checked_name(name), on_node)
+    rollout.check_is_deployed()
+    return rollout.remove()
+
+
+def _checked_name(name: str) -> str:
+    try:
+        msgspec.convert(name, Name)
+    except msgspec.ValidationError:
+        raise UsageError(
+            f"{name!r:.80} is not an application's name; expected up to 64 letters, digits, '.', "
+            "'_' and '-', as edgesdk apps lists them"
+        ) from None
+    return name
+
+
+class _Rollout:
+    """Carries out one command for the application *name*."""
+
+    def __init__(self, cluster: ClusterNodes, command: Command, name: str, on_node: OnNode) -> None:
+        self._cluster, self._name, self._on_node = cluster, name, on_node
+        self._command: Command = command
+        self.survey = ClusterSurvey(cluster)
+        self.record = self.survey.record(name)
+        self._outcomes: dict[str, NodeOutcome] = {}
+
+    def check_name_is_free(self) -> None:
+        if clashes := self._namesakes(opted_in_only=True):
+            raise UsageError(
+                f"an application named {self._name} already runs on {clashes}; remove it there, or "
+                "deploy under another name with --name"
+            )
+
+    def check_is_deployed(self) -> None:
+        known = self.survey.deployed()
+        if self._name not in known:
+            words = [f"{self._name} is not deployed"]
+            if others := self._namesakes(opted_in_only=False):
+                words.append(f"it runs on {others}, so change it there")
+            active = sorted(app for app in known if not self.survey.record(app).removed)
+            words.append(f"deployed applications: {', '.join(active) or 'none'}")
+            if self.survey.missing:
+                words.append(f"no answer from {', '.join(self.survey.missing)}")
+            raise UsageError("; ".join(words))
+
+    def run(
+        self,
+        release: Release,
+        watch: float,
+        program: PackedProgram | None = None,
+        *,
+        allow_empty: bool = True,
+    ) -> DeploymentReport:
+        """Brings each node to *release*, until one fails."""
+        if not 0 <= watch <= MAX_WATCH_S:
+            raise UsageError(f"watch is {watch}; expected 0 to {MAX_WATCH_S:g} seconds")
+        waiting = self._targets(release, allow_empty)
+        record = self.record.begun(time.time_ns() // 1_000_000)
+        while waiting:
+            node = waiting.pop(0)
+            step = record.pinned(node, release)
+            if self._note(self._try(node, step, watch, program)).state == "failed":
+                return self._stop(record, release, node, waiting)
+            record = step
+        self._publish(record.finished(release))
+        return self._report(release, f"{self._name} is at version {release.version[:12]}")
+
+    def remove(self) -> DeploymentReport:
+        failures = self._publish(self.record.begun(time.time_ns() // 1_000_000).finished(None))
+        for node in sorted(self.survey.inventories):
+            version = self.survey.version(node, self._name)
+            if node in failures:
+                self._note(
+                    NodeOutcome(node=node, state="failed", version=version, detail=failures[node])
+                )
+            else:
+                self._note(NodeOutcome(node=node, state="removed" if version else "unchanged"))
+        if failed := ", ".join(self._nodes("failed")):
+            return self._report(None, f"{self._name} may still run on {failed}; repeat the command")
+        return self._report(None, f"{self._name} is removed")
+
+    def _targets(self, release: Release, allow_empty: bool) -> list[str]:
+        """Returns the nodes to change. Those with cameras come first: they can reveal a fault."""
+        inventories, missing = self.survey.inventories, self.survey.missing
+        targets = sorted(node for node, found in inventories.items() if found.programs)
+        refusing = dict.fromkeys(sorted(inventories.keys() - set(targets)), _NOT_OPTED_IN)
+        if not targets:
+            reasons = (f"{node}: {why}" for node, why in (refusing | missing).items())
+            raise ClusterError(f"no node can take {self._name}: {'; '.join(reasons)}")
+        rows, _ = find_cameras(self._cluster, release.patterns, release.where)
+        if not rows and not allow_empty:
+            wanted = ", ".join(release.patterns) + (f" where {release.where}" * bool(release.where))
+            left_out = "".join(f"; {node}: {why}" for node, why in (refusing | missing).items())
+            raise UsageError(
+                f"no camera on {', '.join(targets)} matches {wanted}; list them with edgesdk "
+                f"cameras, or add --allow-empty to deploy for cameras that come later{left_out}"
+            )
+        for node in refusing:
+            self._note(NodeOutcome(node=node, state="refused", detail=_NOT_OPTED_IN))
+        owners = {row.node for row in rows}
+        return sorted(targets, key=lambda node: node not in owners)
+
+    def _try(
+        self, node: str, record: DeploymentRecord, watch: float, program: PackedProgram | None
+    ) -> NodeOutcome:
+        def ask(verb: str, body: object) -> object:
+            return self._cluster.request(node, verb, body, _REQUEST_S)
+
+        trial = TrialRequest(sign(record, self._cluster.credentials), watch)
+        end = time.monotonic() + watch + _TRIAL_S
+        try:
+            if program is not None and program.data:
+                upload_program(program, lambda piece: converted(ask("deploy.put", piece), int))
+            while (answer := ask("deploy.try", trial)) is None:
+                if time.monotonic() > end:
+                    raise ClusterError("it has not finished starting the new version")
+            outcome = replace(converted(answer, NodeOutcome), node=node)
+        except EdgeError as error:
+            if isinstance(error, PeerError) and error.cause == "refused":
+                version = self.survey.version(node, self._name)
+                return NodeOutcome(node=node, state="failed", version=version, detail=str(error))
+            detail = f"{error}; its state is unknown: check it with edgesdk apps"
+            return NodeOutcome(node=node, state="failed", detail=detail)
+        if outcome.state == "updated" and outcome.cameras and not outcome.verified:
+            return replace(
+                outcome, detail=f"not verified: it processed no frame within {watch:g} s"
+            )
+        return outcome
+
+    def _stop(
+        self, record: DeploymentRecord, release: Release, failed: str, waiting: list[str]
+    ) -> DeploymentReport:
+        if record.step:
+            # A rollback must find out about the changed nodes even while they are offline.
+            self._cluster.ask("deploy.publish", sign(record, self._cluster.credentials), _REQUEST_S)
+        for node in waiting:
+            version = self.survey.version(node, self._name)
+            self._note(NodeOutcome(node=node, state="not attempted", version=version))
+        words = f"the rollout of {self._name} {release.version[:12]} stopped at {failed}"
+        if changed := ", ".join(self._nodes("updated")):
+            words += (
+                f". The new version runs only on {changed}. Deploy a corrected one, or go back "
+                f"with: edgesdk deploy --rollback {self._name}"
+            )
+        else:
+            words += ". No other node was changed, so no rollback is needed"
+        return self._report(release, words)
+
+    def _publish(self, record: DeploymentRecord) -> dict[str, str]:
+        """Sends the final record to every node, and returns the failures. One node is enough,
+        because the others fetch it. Raises ClusterError if none took it."""
+        answers, failures = self._cluster.ask(
+            "deploy.publish", sign(record, self._cluster.credentials)
+        )
+        if not answers:
+            reasons = "; ".join(f"{node}: {why}" for node, why in failures.items())
+            raise ClusterError(f"no node stored the change, so repeat the command: {reasons}")
+        return failures
+
+    def _report(self, release: Release | None, summary: str) -> DeploymentReport:
+        complete = not self._nodes("failed")
+        for node, why in self.survey.missing.items():
+            self._note(
+                NodeOutcome(node=node, state="too old" if why == TOO_OLD else "offline", detail=why)
+            )
+        if complete and release is not None:
+            done = [self._outcomes[node] for node in self._nodes("updated", "unchanged")]
+            summary += f" on {len(done)} nodes and {sum(len(one.cameras) for one in done)} cameras"
+        if complete and (offline := self._nodes("offline")):
+            summary += f"; offline, and will catch up on returning: {', '.join(offline)}"
+        if complete and release is not None and (skipped := self._nodes("refused", "too old")):
+            summary += f"; skipped: {', '.join(skipped)}"
+        return DeploymentReport(
+            command=self._command,
+            app=self._name,
+            version=release.version if release else "",
+            cameras=list(release.patterns) if release else [],
+            where=release.where if release else "",
+            complete=complete,
+            nodes=[self._outcomes[node] for node in sorted(self._outcomes)],
+            summary=summary,
+        )
+
+    def _note(self, outcome: NodeOutcome) -> NodeOutcome:
+        self._outcomes[outcome.node] = outcome
+        self._on_node(outcome)
+        return outcome
+
+    def _nodes(self, *states: OutcomeState) -> list[str]:
+        return [node for node, outcome in self._outcomes.items() if outcome.state in states]
+
+    def _namesakes(self, *, opted_in_only: bool) -> str:
+        """Names the nodes where an application of this name has another origin."""
+        return ", ".join(
+            f"{node} (from {_ORIGINS.get(row.origin, row.origin)})"
+            for node, found in sorted(self.survey.inventories.items())
+            for row in found.applications
+            if row.app == self._name and row.origin != "deploy"
+            if found.programs or not opted_in_only
+        )

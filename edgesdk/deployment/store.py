@@ -1,0 +1,136 @@
+"""Saves a node's deployment records, and the releases that it runs, across restarts."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from datetime import datetime, timezone
+from pathlib import Path
+
+import msgspec
+
+from edgesdk.cluster.pki import Credentials
+from edgesdk.deployment.records import Release, SignedRecord
+from edgesdk.errors import MalformedMessage, SinkError
+from edgesdk.files import write_atomically
+from edgesdk.stores import check_document
+
+_FORMAT = 1
+_MAX_BYTES = 16 << 20
+
+
+class StoredDeployment(msgspec.Struct, frozen=True):
+    """The latest record of an application, and the release that last passed on this node.
+
+    *selected* holds the cameras that the release's query selected most recently.
+    """
+
+    signed: SignedRecord
+    running: Release | None = None
+    selected: tuple[str, ...] = ()
+
+
+class _File(msgspec.Struct):
+    schema: int = _FORMAT
+    applications: dict[str, StoredDeployment] = {}
+
+
+class DeploymentStore:
+    """Holds the deployments of the node with *credentials*, in its folder *state*. Thread-safe.
+
+    Attributes:
+        entries: By application. Replaced, never mutated.
+        problem: Why the file cannot be used. It is then left as it is, and every change is refused.
+    """
+
+    def __init__(self, state: Path, credentials: Credentials) -> None:
+        self._file = state / f"deployments-{credentials.fingerprint[:16]}.json"
+        self._credentials = credentials
+        self._lock = threading.Lock()
+        self.entries: Mapping[str, StoredDeployment] = {}
+        self.problem = ""
+        try:
+            check_document(self._file, _FORMAT, SinkError)
+            with self._file.open("rb") as stream:
+                entries = msgspec.json.decode(stream.read(_MAX_BYTES), type=_File).applications
+            if any(entry.signed.record().name != name for name, entry in entries.items()):
+                raise ValueError("a record has the wrong name")
+            self.entries = entries
+        except FileNotFoundError:
+            pass
+        except SinkError as error:
+            self.problem = str(error)
+        except (
+            OSError,
+            ValueError,
+            RecursionError,
+            msgspec.DecodeError,
+            MalformedMessage,
+        ) as error:
+            self.problem = (
+                f"{self._file} cannot be read ({error}); remove it and restart the node, which "
+                "then fetches the deployments from its peers"
+            )
+
+    def distrust(self, signed: SignedRecord) -> str:
+        """Returns why *signed* cannot be trusted now, or an empty text."""
+        try:
+            signed.verify(self._credentials, datetime.now(timezone.utc))
+        except MalformedMessage as error:
+            return str(error)
+        return ""
+
+    def is_news(self, signed: SignedRecord, *, direct: bool) -> bool:
+        """Returns whether *signed* replaces the stored record. Raises MalformedMessage unless it
+        can be trusted.
+
+        A record that comes *direct* from an administrator also replaces a later one whose signer
+        was revoked. One from a peer does not, because it could be a replay.
+        """
+        name = signed.verify(self._credentials, datetime.now(timezone.utc)).name
+        held = self.entries.get(name)
+        if held is None or signed.order() > held.signed.order():
+            return True
+        return direct and bool(self.distrust(held.signed))
+
+    def offer(self, signed: SignedRecord, *, direct: bool = False) -> bool:
+        """Stores *signed* if it :meth:`is_news`, and returns that. Also raises SinkError."""
+        with self._lock:
+            if not self.is_news(signed, direct=direct):
+                return False
+            name = signed.record().name
+            entry = self.entries.get(name, StoredDeployment(signed))
+            self._save(name, msgspec.structs.replace(entry, signed=signed))
+            return True
+
+    def note_running(
+        self, signed: SignedRecord, release: Release | None, selected: tuple[str, ...] = ()
+    ) -> None:
+        """Stores that *release* runs because of the verified record *signed*, and that record too
+        unless a later one has arrived. Raises SinkError."""
+        name = signed.record().name
+        with self._lock:
+            held = self.entries.get(name)
+            if held and held.signed.order() > signed.order() and not self.distrust(held.signed):
+                signed = held.signed
+            if (entry := StoredDeployment(signed, release, selected)) != held:
+                self._save(name, entry)
+
+    def versions(self) -> set[str]:
+        """Returns the versions that run, should run, or that a rollback would need."""
+        entries = self.entries.values()
+        releases = [r for one in entries for r in (one.running, *one.signed.record().releases())]
+        return {release.version for release in releases if release is not None}
+
+    def _save(self, name: str, entry: StoredDeployment) -> None:
+        if self.problem:
+            raise SinkError(self.problem)
+        entries = {**self.entries, name: entry}
+        data = msgspec.json.encode(_File(applications=entries))
+        if len(data) > _MAX_BYTES:
+            raise SinkError(f"{self._file}: the deployment records exceed {_MAX_BYTES >> 20} MB")
+        try:
+            write_atomically(self._file, data, mode=0o600, durable=True)
+        except OSError as error:
+            raise SinkError(f"{self._file}: {error.strerror}: cannot save the deployment") from None
+        self.entries = entries

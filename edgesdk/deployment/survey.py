@@ -1,0 +1,159 @@
+"""Asks a cluster's nodes for their applications, deployment records and cameras."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+from edgesdk.cluster.broadcast import ClusterNodes
+from edgesdk.deployment.cameras import matches
+from edgesdk.deployment.documents import (
+    ApplicationsReport,
+    CameraQuestion,
+    CamerasReport,
+    ClusterCamera,
+    NodeInventory,
+)
+from edgesdk.deployment.records import DeploymentRecord, SignedRecord, converted
+from edgesdk.errors import MalformedMessage, UsageError
+from edgesdk.history.criteria import needs_video
+from edgesdk.history.query import CameraRow, lacks_results
+
+TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
+_UNKNOWN_VERB = "is unknown to this version"  # the words of release 9540f5f
+_REVOCATIONS_S = 5.0
+
+
+def connect(bundle: str | Path | None = None, peers: Sequence[str] | None = None) -> ClusterNodes:
+    """Finds the nodes of a cluster as they are now; connect again for a later command.
+
+    Args:
+        bundle: An administrator's bundle. Default: ``operator.bundle`` in ``$EDGESDK_CLUSTER`` or
+            the current directory.
+        peers: ``HOST:PORT`` of nodes to contact first. Default: discover them on the LAN.
+
+    Raises:
+        EdgeError: The bundle is unusable, or no node answers.
+    """
+    return ClusterNodes(None if bundle is None else Path(bundle), list(peers or ()))
+
+
+class ClusterSurvey:
+    """Holds the *inventories* of the nodes of *cluster*, and why the *missing* ones gave none."""
+
+    def __init__(self, cluster: ClusterNodes) -> None:
+        self._credentials = cluster.credentials
+        # This bundle may predate the removal of an administrator whose records nodes still hold.
+        for der in cluster.ask("revocations", None, _REVOCATIONS_S)[0].values():
+            with suppress(MalformedMessage):
+                self._credentials.revocations.offer(converted(der, bytes))
+        self.inventories: dict[str, NodeInventory]
+        self.inventories, self.missing = _ask(cluster, "deploy.status", None, NodeInventory)
+        self._trusted: dict[str, SignedRecord] = {}
+        self.untrusted: dict[str, str] = {}
+        """By application, why a record of it was ignored."""
+        for signed in {one for found in self.inventories.values() for one in found.records}:
+            with suppress(MalformedMessage):
+                self._note(signed.record().name, signed)
+
+    def _note(self, app: str, signed: SignedRecord) -> None:
+        try:
+            signed.verify(self._credentials, datetime.now(timezone.utc))
+        except MalformedMessage as error:
+            self.untrusted[app] = str(error)
+        else:
+            known = self._trusted.get(app, signed)
+            self._trusted[app] = max(known, signed, key=SignedRecord.order)
+
+    def record(self, app: str) -> DeploymentRecord:
+        """Returns the latest trusted record of *app*; a blank one with revision 0 if none is."""
+        if app in self._trusted:
+            return self._trusted[app].record()
+        return DeploymentRecord(cluster=self._credentials.fingerprint, name=app)
+
+    def deployed(self) -> set[str]:
+        """Returns the names of the applications that are or were deployed."""
+        rows = (row for found in self.inventories.values() for row in found.applications)
+        return {*self._trusted, *self.untrusted, *(r.app for r in rows if r.origin == "deploy")}
+
+    def version(self, node: str, app: str) -> str:
+        """Returns the deployed version of *app* that *node* runs, or an empty text."""
+        rows = self.inventories[node].applications
+        return next((r.version for r in rows if (r.app, r.origin) == (app, "deploy")), "")
+
+
+def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
+    """Returns the version, state and errors of each application on each node."""
+    survey = ClusterSurvey(cluster)
+    rows = [row for found in survey.inventories.values() for row in found.applications]
+    notes = {}
+    for app in sorted({row.app for row in rows if row.origin == "deploy"}):
+        if pinned := sorted(node for pin in survey.record(app).pins for node in pin.nodes):
+            notes[app] = (
+                f"an unfinished rollout has changed {', '.join(pinned)}; deploy again, or go back "
+                f"with: edgesdk deploy --rollback {app}"
+            )
+        elif app in survey.untrusted:
+            notes[app] = f"{survey.untrusted[app]}; nodes cannot catch up until you deploy again"
+    rows.sort(key=lambda row: (row.app, row.node))
+    return ApplicationsReport(applications=rows, missing=survey.missing, notes=notes)
+
+
+def list_cameras(
+    cluster: ClusterNodes, cameras: Sequence[str] = (), where: str = ""
+) -> CamerasReport:
+    """Returns the configured cameras of all nodes that match a pattern in *cameras*, if any are
+    given, and the query *where*. Raises UsageError if the query is invalid."""
+    rows, missing = find_cameras(cluster, patterns_of(cameras) or ("*",), where, listing=True)
+    return CamerasReport(cameras=[ClusterCamera(**row._asdict()) for row in rows], missing=missing)
+
+
+def patterns_of(cameras: Sequence[str]) -> tuple[str, ...]:
+    """Splits patterns that are separated by commas. Raises UsageError for an empty one."""
+    given = [cameras] if isinstance(cameras, str) else cameras
+    patterns = [part.strip() for text in given for part in text.split(",")]
+    if not all(patterns):
+        raise UsageError("--cameras has an empty pattern; expected names such as 'door*' or '*'")
+    return tuple(dict.fromkeys(patterns))
+
+
+def find_cameras(
+    cluster: ClusterNodes, patterns: Sequence[str], where: str, *, listing: bool = False
+) -> tuple[list[CameraRow], dict[str, str]]:
+    """Returns the matching cameras, and why the missing nodes did not answer. Raises UsageError.
+
+    Unless it is for a *listing*, only nodes that accept programs count.
+    """
+    question = CameraQuestion(video=listing or needs_video(where), deployable=not listing)
+    lists, missing = _ask(cluster, "cameras.list", question, list[CameraRow])
+    rows = [row._replace(node=node) for node in sorted(lists) for row in lists[node]]
+    if where and rows:
+        question = CameraQuestion(where=where, cameras=rows)
+        selected, failures = _ask(cluster, "cameras.select", question, list[str])
+        owners = {row.node for row in rows}
+        errors = [reason for node, reason in failures.items() if node in owners]
+        if len(errors) == len(owners):
+            raise UsageError(f"--where: {min(errors, key=lacks_results)}")
+        missing |= {n: why for n, why in failures.items() if n in owners and not lacks_results(why)}
+        rows = [row for row in rows if row.name in selected.get(row.node, ())]
+    return [row for row in rows if matches(row.name, patterns)], missing
+
+
+def _ask(
+    cluster: ClusterNodes, verb: str, body: Any, kind: Any
+) -> tuple[dict[str, Any], dict[str, str]]:
+    answers, failures = cluster.ask(verb, body)
+    found = {}
+    for node, answer in answers.items():
+        try:
+            found[node] = converted(answer, kind)
+        except MalformedMessage as error:  # noqa: PERF203
+            failures[node] = str(error)
+    return found, _explained(failures)
+
+
+def _explained(failures: Mapping[str, str]) -> dict[str, str]:
+    return {n: TOO_OLD if _UNKNOWN_VERB in why else why for n, why in sorted(failures.items())}
