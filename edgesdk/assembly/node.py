@@ -115,6 +115,7 @@ class RunningNode:
     def __init__(self, config: str | Path | Config) -> None:
         self._source = _source_of(config)
         self._started = False
+        self._own = Config()  # as last read: without assigned cameras, which `where` does not see
         self._chosen: dict[str, tuple[str, ...]] = {}
         self._probe = VideoProbe(self._open_camera)
         self._deployments: DeploymentService | None = None
@@ -277,6 +278,7 @@ class RunningNode:
         config = self._source
         if not isinstance(config, Config):
             config = load_config(config, again=self._started)
+        self._own = config
         self._chosen = chosen_cameras(config, self._chosen, self._probe)
         self._ladders_ns = measured_ns(state_directory(config.node))
         return with_cameras(config, self._chosen)
@@ -308,7 +310,7 @@ class RunningNode:
         return (
             (isinstance(history, ReloadableHistory) and history.wants_retry)
             or measured_ns(state_directory(config.node)) != self._ladders_ns
-            or chosen_cameras(config, self._chosen, self._probe) != self._chosen
+            or chosen_cameras(self._own, self._chosen, self._probe) != self._chosen
         )
 
     def _serve_pool(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import io
+import os
 import re
 import shutil
 import sys
@@ -169,6 +170,9 @@ def unpack_program(data: bytes, folder: Path) -> None:
                         if left < 0:
                             raise ProgramError(f"the program has more than {_MAX_BYTES >> 20} MB")
                         out.write(part)
+                    # A folder that exists counts as complete, also after a power cut.
+                    out.flush()
+                    os.fsync(out.fileno())
         beside.replace(folder)
     except (zipfile.BadZipFile, NotImplementedError, RuntimeError, EOFError, ValueError) as error:
         raise ProgramError(f"not a readable zip file: {error}") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 from edgesdk.provision.local import LocalProcesses
@@ -51,6 +52,13 @@ def test_what_the_new_plan_puts_elsewhere_takes_its_state_along(tmp_path: Path) 
         step_until(second, lambda: results(tmp_path / "nodes" / new, camera))
         assert any(f"{moved}: {old} -> {new}" in words for words in told)
         assert results(tmp_path / "nodes" / new, camera)[0]["outputs"]["tally"]["n"] > 10
+        (tmp_path / "empty.toml").write_text(FLEET[FLEET.index("[machines") :])
+        saved = [tmp_path / "nodes" / name for name in (old, new)]
+        last = managed(tmp_path / "empty.toml", nodes, told=told.append)
+        step_until(last, lambda: last.settled)
+        for folder in saved:
+            (file,) = folder.rglob("assignment.json")
+            assert json.loads(file.read_text())["apps"] == {}
     finally:
         print(*told, sep="\n")
         nodes.close()
