@@ -1,4 +1,4 @@
-"""A fork server that starts capture workers with their imports already loaded.
+"""A fork server that starts capture and application workers with their imports already loaded.
 
 Starting Python and importing a reader takes 0.4 s of CPU time per camera. A fork takes milliseconds
 and shares memory. The server is single-threaded, opens no camera or ring, and exits with its
@@ -17,10 +17,12 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-__all__ = ["ForkServer", "ForkedProcess", "serve"]
+__all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
 
 _NAME_BYTES = 64
 _PR_SET_PDEATHSIG = 1
@@ -38,45 +40,67 @@ _MODULES = {
     "gst": (),
 }
 _USUAL = ("edgesdk.capture.ffmpeg_reader", "av")
+_ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
 
 
 class ForkServer:
-    """Starts workers for the thread that made it. Not thread-safe."""
+    """Starts workers. Thread-safe, but the capture server ends with the thread that started it.
 
-    def __init__(self) -> None:
+    *program* is Python code that calls :func:`serve_forks`, then runs a worker. *title* names the
+    server in ``ps``, and *environment* is added to its environment.
+    """
+
+    def __init__(
+        self,
+        program: str = _START,
+        title: str = "capture worker",
+        environment: Mapping[str, str] = _ONE_THREAD,
+    ) -> None:
+        self._command = [sys.executable, "-c", program, title.ljust(_NAME_BYTES)]
+        self._environment = environment
+        self._lock = threading.RLock()
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
 
-    def start(self, name: str, kind: str) -> ForkedProcess:
-        """Starts the worker of the camera *name*, whose source is of *kind*. Raises OSError."""
+    def start(self, name: str, kind: str, streams: Sequence[int] = ()) -> ForkedProcess:
+        """Starts the worker *name*, for a camera whose source is of *kind*. *streams* become its
+        standard input, output and error instead of pipes. Raises OSError."""
+        with self._lock:
+            return ForkedProcess(*self._server(), f"{kind} {name}", streams)
+
+    def _server(self) -> tuple[socket.socket, int]:
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-c", _START, "capture worker".ljust(_NAME_BYTES)],
+                    self._command,
                     stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     # Ctrl-C in a terminal goes to the agent, which then stops its workers in order.
                     start_new_session=True,
-                    env={**os.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"},
+                    env={**os.environ, **self._environment},
                 )
         assert self._socket is not None
-        return ForkedProcess(self._socket, self._process.pid, f"{kind} {name}")
+        return self._socket, self._process.pid
 
     def close(self) -> None:
-        """Ends the server; workers end with it."""
-        if self._socket is not None:
-            self._socket.close()
-        if self._process is not None:
-            self._process.wait()
-        self._process = self._socket = None
+        """Ends the server; capture workers end with it."""
+        with self._lock:
+            if self._socket is not None:
+                self._socket.shutdown(socket.SHUT_RDWR)  # a forked child may hold a copy
+                self._socket.close()
+            if self._process is not None:
+                self._process.wait()
+            self._process = self._socket = None
 
 
 class ForkedProcess:
     """A handle like ``subprocess.Popen`` for a forked worker. *parent* is the server's pid."""
 
-    def __init__(self, server: socket.socket, parent: int, order: str) -> None:
+    def __init__(
+        self, server: socket.socket, parent: int, order: str, streams: Sequence[int] = ()
+    ) -> None:
         self.parent = parent
         self.pid = 0
         """0 until it is known."""
@@ -90,7 +114,7 @@ class ForkedProcess:
         self._killed = False
         theirs = [orders, report, words, life]
         try:
-            socket.send_fds(server, [order.encode()], theirs)
+            socket.send_fds(server, [order.encode()], [*streams, life] if streams else theirs)
         except OSError:
             self.close()
             raise
@@ -135,14 +159,26 @@ class ForkedProcess:
 
 
 def serve() -> None:
-    """Forks for each request on standard input, and exits when that is closed.
-
-    Returns only in the child processes, with their pipes in place.
-    """
+    """Serves as the fork server of capture workers; see :func:`serve_forks`."""
     # httpx would otherwise import click, rich and pygments for its command line.
     sys.modules["click"] = None  # type: ignore[assignment]
     importlib.import_module("edgesdk.capture.worker")
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+    serve_forks(_import_reader)
+
+
+def _import_reader(kind: str) -> None:
+    for module in _MODULES.get(kind, _USUAL):
+        with contextlib.suppress(ImportError):  # the worker reports missing modules
+            importlib.import_module(module)
+
+
+def serve_forks(prepare: Callable[[str], None] = lambda kind: None) -> None:
+    """Forks for each request on standard input, and exits when that is closed. *prepare* receives
+    the request's kind before the fork.
+
+    Returns only in the child processes, with their pipes in place.
+    """
     orders = socket.socket(fileno=os.dup(0))
     awake, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
@@ -159,9 +195,7 @@ def serve() -> None:
         if not order:
             sys.exit(0)
         kind, _, name = order.decode().partition(" ")
-        for module in _MODULES.get(kind, _USUAL):
-            with contextlib.suppress(ImportError):  # the worker reports missing modules
-                importlib.import_module(module)
+        prepare(kind)
         gc.freeze()  # a collection in a child would copy the shared pages
         pid = os.fork()
         if pid == 0:
@@ -194,7 +228,7 @@ def _bury(lives: dict[int, int]) -> None:
 
 
 def _show(name: str) -> None:
-    """Has ``ps`` show the camera's name."""
+    """Has ``ps`` show the worker's name."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         fields = Path("/proc/self/stat").read_text(errors="replace").rpartition(")")[2].split()
         end = int(fields[46])  # of the arguments: field 49 of proc(5)

@@ -20,7 +20,7 @@ from edgesdk.graph.application import Application
 from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
 from edgesdk.graph.place import did_you_mean, mistake
-from edgesdk.graph.plan import Card, ExecutionPlan, PlannedOperator, PlannedSink
+from edgesdk.graph.plan import Card, ExecutionPlan, OperatorProxy, PlannedOperator, PlannedSink
 
 
 def _digest(said: list[Any]) -> str:
@@ -101,7 +101,7 @@ class _Compiler:
     resolve: Callable[[str], Card]
     since: Mapping[tuple[str, str], int]
     operators: list[PlannedOperator] = field(default_factory=list)
-    by_id: dict[tuple[str, str, int, bool], int] = field(default_factory=dict)
+    by_id: dict[tuple[str, str, int, bool, str], int] = field(default_factory=dict)
     cards: dict[str, Card] = field(default_factory=dict)
     applications: dict[str, Application[Any]] = field(default_factory=dict)
     outputs: dict[tuple[str, str], Mapping[str, int]] = field(default_factory=dict)
@@ -264,7 +264,12 @@ class _Adding:
         exact = any(operators[i].exact for i in inputs) or (
             node.kind == "detect" and self.compiler.applications[self.application].exact
         )
-        key = self.camera, identity, since, exact
+        # An application must not depend on the worker of another, which may crash.
+        is_private = isinstance(custom, OperatorProxy) or any(
+            operators[i].owner for i in (*inputs, *selectors)
+        )
+        owner = self.application if is_private else ""
+        key = self.camera, identity, since, exact, owner
         index = self.compiler.by_id.get(key)
         if index is not None:
             known = operators[index]
@@ -292,6 +297,7 @@ class _Adding:
                 custom=custom,
                 since=since,
                 exact=exact,
+                owner=owner,
             )
         )
         return index

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from edgesdk.core.yuv import YuvImage
 
 Colour = Literal["BGR", "RGB", "GRAY"]
+_serials = itertools.count(1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +49,11 @@ class FrameInfo:
 class _Conversion:
     """Converts the planes of one frame to BGR once, for all of its views. Thread-safe."""
 
-    __slots__ = ("_bgr", "_lock", "planes")
+    __slots__ = ("_bgr", "_lock", "planes", "serial")
 
     def __init__(self, planes: YuvImage) -> None:
         self.planes = planes
+        self.serial = next(_serials)
         self._bgr: NDArray[np.uint8] | None = None
         self._lock = threading.Lock()
 
@@ -100,6 +103,12 @@ class FrameView:
         """The whole frame without conversion: its YUV planes, or else ``image``."""
         conversion: _Conversion | None = vars(self).get("_conversion")
         return self.image if conversion is None else conversion.planes
+
+    @property
+    def serial(self) -> int:
+        """A number that only the views of one YUV frame share in this process; otherwise 0."""
+        conversion: _Conversion | None = vars(self).get("_conversion")
+        return 0 if conversion is None else conversion.serial
 
     @property
     def area(self) -> tuple[int, int, int, int]:

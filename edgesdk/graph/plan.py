@@ -15,19 +15,20 @@ frame passes through it like this::
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
+from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Role
 from edgesdk.graph.place import Place
 from edgesdk.graph.regions import keeps_state
 
 if TYPE_CHECKING:
     from edgesdk.graph.application import Application
-    from edgesdk.graph.custom import Operator
 
 Verdict = Literal["passed", "skipped_sample", "held"]
 
@@ -57,6 +58,14 @@ class Step(Protocol):
         """Computes a frame's value from the inputs' values, in order, and the frame's FrameInfo."""
 
 
+class OperatorProxy(Operator[Any, Any], ABC):
+    """Stands in for a custom operator whose code runs in its application's own process."""
+
+    @abstractmethod
+    def new_step(self, params: Mapping[str, Any]) -> Step:
+        """Starts the operator for one stream."""
+
+
 @dataclass(frozen=True, eq=False)
 class PlannedOperator:
     """Describes one operator of a plan, merged from the equal operators of all its applications.
@@ -72,6 +81,8 @@ class PlannedOperator:
             :func:`compile_applications`).
         exact: Whether it is, or follows, the detector of exact applications. An operator with the
             same id may serve the other applications.
+        owner: The isolated application whose custom operator it is or follows. It is not merged
+            with the operators of other applications, even if their ids are equal.
     """
 
     index: int
@@ -89,6 +100,7 @@ class PlannedOperator:
     custom: Operator[Any, Any] | None = None
     since: int = 0
     exact: bool = False
+    owner: str = ""
 
     @property
     def key(self) -> tuple[str, int]:
@@ -123,7 +135,11 @@ class PlannedOperator:
         """
         from edgesdk.graph.operators import start
 
-        return start(self)
+        return (
+            self.custom.new_step(self.params)
+            if isinstance(self.custom, OperatorProxy)
+            else start(self)
+        )
 
 
 @dataclass(frozen=True, eq=False)

@@ -25,9 +25,10 @@ from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.recorder import video_name
 from edgesdk.capture.recording_reader import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.errors import UsageError, WireError
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import Application, compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.blank_history import BlankHistory
+from edgesdk.isolation.applications import ApplicationWorkers, is_isolated
 from edgesdk.models.wire import pack_values
 from edgesdk.records import Provenance
 from edgesdk.runtime import Node
@@ -139,12 +140,17 @@ class FillServer:
 
     def _run(self, node: Node, request: FillRequest) -> FillAnswer:
         # The file may have another path on this node; the ids show whether it is the same.
-        files = [entry.app.rpartition(":")[0] for entry in node.config.apps.values()]
+        files = [(Path(one.app.rpartition(":")[0]).name, one) for one in node.config.apps.values()]
         file, _, name = request.app.rpartition(":")
-        found = next((one for one in files if Path(one).name == file), None)
+        found = next((one for called, one in files if called == file), None)
         if found is None:
             raise UsageError(f"{file} is not among the applications of {node.name}")
-        app = load_application(f"{found}:{name}")
+        entry = msgspec.structs.replace(found, app=f"{found.app.rpartition(':')[0]}:{name}")
+        with ApplicationWorkers() as workers:
+            app = workers.load(name, entry) if is_isolated(entry) else load_application(entry.app)
+            return self._fill(node, request, app)
+
+    def _fill(self, node: Node, request: FillRequest, app: Application[Any]) -> FillAnswer:
         plan = compile_applications([(app, request.camera)], node.registry.resolve)
         missing = set(request.operators) - {planned.id for planned in plan.operators}
         if missing:

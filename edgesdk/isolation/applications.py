@@ -78,14 +78,17 @@ class IsolatedApplication(Application[Any]):
 
 
 class ApplicationWorkers:
-    """Owns the workers of isolated applications. Thread-safe. It starts no process or thread until
-    an application is loaded. Use it as a context manager, or call :meth:`close`.
+    """Owns the workers of isolated applications. It starts no process or thread until one is loaded.
+
+    One thread at a time may change it; any may close it. Use it as a context manager, or call
+    :meth:`close`.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._forks = _SharedForkServer()
+        self._forks = ForkServer(_START, "application workers", {})
         self._closed = False
+        self._loading: WorkerSupervisor | None = None
         self._loaded: dict[object, IsolatedApplication] = {}
         self._writers: dict[tuple[str, str], dict[WorkerSupervisor, CodeAddress]] = {}
 
@@ -99,11 +102,13 @@ class ApplicationWorkers:
         key = name, entry.app, _digest(entry.app), limits
         found = self._loaded.get(key)
         if found is None:
-            found = IsolatedApplication(WorkerSupervisor(name, entry, lambda: self._forks), self)
+            supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
+            if self._closed:
+                supervisor.close()
+            supervisor.load()
+            found = IsolatedApplication(supervisor, self)
             with self._lock:
                 self._loaded = {**self._loaded, key: found}
-            if self._closed:
-                self.close()
         return found
 
     def keep(self, applications: Iterable[Application[Any]], *, lift: bool = False) -> None:
@@ -138,6 +143,8 @@ class ApplicationWorkers:
     def close(self) -> None:
         """Stops all workers and their children. Idempotent."""
         self._closed = True
+        if self._loading is not None:
+            self._loading.close()  # an import that hangs must not delay the shutdown
         self.keep(())
 
     def __enter__(self) -> ApplicationWorkers:
@@ -152,22 +159,6 @@ class ApplicationWorkers:
         if not declared:
             raise ApplicationFailed("its application is no longer isolated; restart the node")
         return min(declared, key=lambda one: one[0].health().state == "quarantined")
-
-
-class _SharedForkServer(ForkServer):
-    """A fork server that any thread may use."""
-
-    def __init__(self) -> None:
-        super().__init__(_START, "application worker", {})
-        self._lock = threading.RLock()
-
-    def start(self, *args: Any, **kwargs: Any) -> Any:
-        with self._lock:
-            return super().start(*args, **kwargs)
-
-    def close(self) -> None:
-        with self._lock:
-            super().close()
 
 
 def _digest(address: str) -> str:

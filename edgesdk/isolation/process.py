@@ -24,7 +24,7 @@ from edgesdk import errors
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import EdgeError, GraphError
-from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.frames import FrameView
 from edgesdk.inference.host import helpers
 from edgesdk.isolation.protocol import (
     MAX_EVENT_BYTES,
@@ -60,7 +60,7 @@ class _Channel:
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
         self.buffer: mmap.mmap | None = None
-        self._holds: list[tuple[int, ...]] = []
+        self._holds: list[int] = []
         weakref.finalize(self, connection.close)
 
     def share(self, arguments: list[Any]) -> int | None:
@@ -69,12 +69,11 @@ class _Channel:
         views = [(i, one) for i, one in enumerate(arguments) if isinstance(one, FrameView)]
         if not views:
             return None
-        info = next(one for one in arguments if isinstance(one, FrameInfo))
-        layouts: dict[tuple[int, ...], tuple[tuple[int, tuple[int, ...]], ...]] = {}
+        layouts: dict[int, tuple[tuple[int, tuple[int, ...]], ...]] = {}
         copies, size = [], 0
         for position, view in views:
             source = view.source
-            token = id(source), info.sequence, info.capture_mono_ns, info.capture_utc_ns
+            token = view.serial or -id(source)
             planes, yuv = [source], (0, 0)
             if isinstance(source, YuvImage):
                 planes = [source.luma, source.u, source.v]
@@ -90,9 +89,8 @@ class _Channel:
         descriptor = None
         if self.buffer is None or len(self.buffer) < size:
             descriptor = self._allocate(max(size, 1))
-        # Only planes identify a frame: an array may be a temporary copy of a region.
-        is_planar = all(len(layout) > 1 for layout in layouts.values())
-        if descriptor is not None or not is_planar or self._holds != list(layouts):
+        # The previous operator may have had the same frame. An array's id does not prove that.
+        if descriptor is not None or min(layouts) < 0 or self._holds != list(layouts):
             for offset, plane in copies:
                 np.ndarray(plane.shape, np.uint8, self.buffer, offset)[...] = plane
             self._holds = list(layouts)

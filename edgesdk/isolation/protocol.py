@@ -69,12 +69,12 @@ class SharedFrame(NamedTuple):
     """Locates a frame in the channel's buffer.
 
     Attributes:
-        token: Equal for all views of one frame.
+        token: Identifies a YUV frame; see ``FrameView.serial``.
         planes: The offset and shape of the image, or of its Y, U and V planes.
         yuv: The colour space and range of the planes.
     """
 
-    token: tuple[int, ...]
+    token: int
     planes: tuple[tuple[int, tuple[int, ...]], ...]
     yuv: tuple[int, int]
     colour: Any

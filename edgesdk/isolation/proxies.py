@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.errors import EdgeError, SinkError, UsageError
-from edgesdk.graph.plan import OperatorProxy
+from edgesdk.graph.plan import OperatorProxy, Step
 from edgesdk.isolation.graphs import CodeAddress, DescribedOperator, DescribedWriter
 from edgesdk.isolation.process import ApplicationFailed, WorkerProcess
 from edgesdk.isolation.server import UNENCODED
@@ -139,6 +139,17 @@ class WorkerStep:
                 except EdgeError as error:
                     log.warning("%s starts without its earlier state: %s", self._where, error)
             return worker
+
+
+def continued(new: Step | None, old: Step | None) -> Step | None:
+    """Returns the step that continues *old* after a reload, which has created *new* for the same
+    operator. Does not block."""
+    if not isinstance(new, WorkerStep) or not isinstance(old, WorkerStep):
+        return old
+    if new.supervisor is old.supervisor:
+        return old
+    new.succeed(old)
+    return new
 
 
 class WorkerCallback:

@@ -43,7 +43,7 @@ from edgesdk.isolation.protocol import (
 from edgesdk.isolation.values import PackedValue, pack_data, pack_value
 from edgesdk.records import ResultRecord
 from edgesdk.sinks import OutboxEntry, RecordWriter, WriterUnavailable
-from edgesdk.sinks.base import report_of
+from edgesdk.sinks.base import _report_of
 
 UNENCODED = "(not encoded)"
 """The route of an outbox entry that has yet to pass its writer's ``route`` and ``encode``."""
@@ -55,11 +55,13 @@ class _SharedPlanes(YuvImage):
     """Converts a frame once, even if several operators receive it in separate calls."""
 
     __slots__ = ("token",)
-    token: tuple[int, ...]
-    _recent: dict[tuple[int, ...], Plane] = {}  # noqa: RUF012  # shared by all threads
+    token: int
+    _recent: dict[int, Plane] = {}  # noqa: RUF012  # shared by all threads
     _lock = threading.Lock()
 
-    def to_bgr(self, box: Sequence[int] | None = None, size: tuple[int, int] | None = None) -> Plane:
+    def to_bgr(
+        self, box: Sequence[int] | None = None, size: tuple[int, int] | None = None
+    ) -> Plane:
         if box is not None or size is not None:
             return super().to_bgr(box, size)
         found = self._recent.get(self.token)
@@ -164,7 +166,7 @@ class _Code:
             except Exception as error:
                 refused[entry.sequence] = f"it cannot be serialized: {said_by(error)}"
         try:
-            report = report_of(writer.deliver(encoded) if encoded else None, encoded)
+            report = _report_of(writer.deliver(encoded) if encoded else None, encoded)
         except WriterUnavailable as away:
             return [], refused, (str(away), float(away.retry_after))
         told = report.away and (str(report.away), float(report.away.retry_after))

@@ -8,7 +8,6 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -75,7 +74,7 @@ class WorkerSupervisor:
     """Supervises the workers of the application *name*. Thread-safe.
 
     Once its code has run, a spare worker with the file already imported waits beside the active
-    one. The constructor starts a worker, and raises GraphError if the application does not load.
+    one. Call :meth:`load` first.
 
     Attributes:
         described: The settings in the application's code.
@@ -83,12 +82,12 @@ class WorkerSupervisor:
         first_calls: The longest first call of each operator so far, in seconds by source digest.
     """
 
-    def __init__(self, name: str, entry: ApplicationConfig, forks: Callable[[], ForkServer]):
+    def __init__(self, name: str, entry: ApplicationConfig, forks: ForkServer) -> None:
         self.name = name
         self.limits = WorkerLimits.of(name, entry)
         self.is_installed = False
         self.first_calls: dict[str, float] = {}
-        self._address = entry.app
+        self._entry, self._address = entry, entry.app
         self._forks = forks
         self._lock = threading.Lock()
         self._starting = threading.Lock()
@@ -102,15 +101,18 @@ class WorkerSupervisor:
         self._state: ApplicationState = "running"
         self._restarts = 0
         self._operator = self._error = ""
+
+    def load(self) -> None:
+        """Imports the application in a first worker. Raises GraphError, and is then closed."""
         try:
             self._active, reply = self._load(self._spawn())
             self.described = self._read(reply, DescribedApplication)
         except BaseException as error:
             self.close()
             if isinstance(error, ApplicationFailed):
-                raise GraphError(f"{entry.app}: cannot be imported: {error}") from None
+                raise GraphError(f"{self._address}: cannot be imported: {error}") from None
             raise
-        self.limits = WorkerLimits.of(name, entry, self.described.deadline_ns)
+        self.limits = WorkerLimits.of(self.name, self._entry, self.described.deadline_ns)
 
     @property
     def is_closed(self) -> bool:
@@ -212,7 +214,7 @@ class WorkerSupervisor:
             try:
                 load = self.name, self._address, os.getcwd(), sys.path, list(self._graphs)
                 memory = self.limits.memory
-                worker = WorkerProcess(self._forks(), self.name, memory, load, self._ended)
+                worker = WorkerProcess(self._forks, self.name, memory, load, self._ended)
             except OSError as error:
                 raise ApplicationFailed(f"cannot start a worker: {error}") from None
             self._workers.add(worker)
@@ -229,7 +231,9 @@ class WorkerSupervisor:
         try:
             return msgspec.convert(reply, kind)
         except msgspec.ValidationError as error:
-            raise GraphError(f"{self._address}: its worker sent an invalid reply: {error}") from None
+            raise GraphError(
+                f"{self._address}: its worker sent an invalid reply: {error}"
+            ) from None
 
     def _restart(self) -> None:
         worker, spare, self._spare = None, self._spare, None

@@ -157,6 +157,8 @@ class CameraFeed:
             return
         assert self.reader is not None
         waiting = now_ns < self._waits_until_ns
+        if self.pipeline.graph.has_code and not self.pipeline.lossless:
+            self._held.is_shared_with_code = True
         room = min(_TAKE, self._held.room())
         if self.pipeline.lossless:
             room = 0 if waiting else min(room, LOSSLESS_OPEN - self.pipeline.open_tasks)
@@ -255,7 +257,7 @@ class CameraFeed:
 
     def _attached(self, reader: RingReader) -> None:
         self._missing_since_ns = 0
-        self._held.fit(reader.max_holds if self._tagged else None)
+        self._held.fit(reader.max_holds, private=self._tagged)
 
     @property
     def _patient(self) -> bool:

@@ -25,35 +25,50 @@ class HeldFrames:
 
     Frames stay in the ring while it has room. Beyond that they are copied, so /dev/shm holds what a
     camera usually needs, and bursts use ordinary memory. Owned by the dispatcher.
+
+    Attributes:
+        is_shared_with_code: Set once custom operators may hold frames, which they may do for ever.
+            The limit then no longer applies, because it would let them stop the camera; each
+            application's backlog is bounded instead.
     """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
+        self.is_shared_with_code = False
+        self._max_holds = limit
         self._in_ring_max: int | None = None
         self._in_ring: list[weakref.ref[NDArray[np.uint8]]] = []
         self._copies: list[weakref.ref[NDArray[np.uint8]]] = []
 
-    def fit(self, max_holds: int | None) -> None:
-        """Adapts to a ring that allows *max_holds*. With None, frames are never copied."""
+    def fit(self, max_holds: int, *, private: bool = True) -> None:
+        """Adapts to a ring that allows *max_holds*. Unless the ring is *private*, frames are copied
+        only because of custom operators."""
+        self._max_holds = max_holds
         # One hold stays free, to take the next frame.
-        fits = max_holds is None or max_holds >= self._limit
-        self._in_ring_max = None if max_holds is None or fits else max_holds - 1
+        self._in_ring_max = max_holds - 1 if private and max_holds < self._limit else None
 
     @property
     def is_full(self) -> bool:
         """Returns whether the limit was reached when :meth:`room` was last called."""
-        return len(self._in_ring) + len(self._copies) >= self._limit
+        held = len(self._in_ring) + len(self._copies)
+        return held >= self._limit and not self.is_shared_with_code
 
     def room(self) -> int:
         """Returns how many more frames may be held."""
         if self._in_ring or self._copies:
             self._in_ring = [one for one in self._in_ring if one() is not None]
             self._copies = [one for one in self._copies if one() is not None]
-        return self._limit - len(self._in_ring) - len(self._copies)
+        held = len(self._in_ring) + len(self._copies)
+        return self._limit if self.is_shared_with_code else self._limit - held
 
     def keep(self, frame: Frame) -> Frame:
         """Returns *frame*, after moving it out of the ring if the ring has no room for it."""
-        if self._in_ring_max is not None:
+        if self.is_shared_with_code:
+            if len(self._in_ring) < self._max_holds - 1:
+                self._in_ring.append(weakref.ref(frame.data))
+            else:
+                frame.detach()
+        elif self._in_ring_max is not None:
             if len(self._in_ring) < self._in_ring_max:
                 self._in_ring.append(weakref.ref(frame.data))
             else:

@@ -15,6 +15,7 @@ import atexit
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,11 +28,13 @@ from edgesdk.config import Config
 from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.isolation.applications import ApplicationWorkers
 from edgesdk.models import ModelRegistry
 from edgesdk.records import RunSummary, SinkStats
 from edgesdk.runtime.camera import CameraFeed
 from edgesdk.runtime.dispatcher import FrameDispatcher
 from edgesdk.runtime.emulator import EmulatedDevice
+from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.ladders import LadderControl, with_ladders
 from edgesdk.runtime.ledger import Ledger
@@ -139,7 +142,13 @@ class Node(DeprecatedNodeMembers):
         self._apps, self._uris = tuple(apps), dict(cameras or {})
         self._out = None if out is None else Path(out)
         self._standing = standing
-        self.spec = self._resolve(config or Config())
+        self._workers, self._health = ApplicationWorkers(), HealthMonitor()
+        weakref.finalize(self, self._workers.close)  # if it is never started
+        try:
+            self.spec = self._resolve(config or Config())
+        except BaseException:
+            self._workers.close()
+            raise
         self._began_with = config = self.spec.config
         if not assembled:
             warn_unapplied(config, member=member is not None, history=history is not None)
@@ -193,7 +202,14 @@ class Node(DeprecatedNodeMembers):
         )
 
     def _resolve(self, config: Config) -> NodeSpec:
-        return resolve(config, self._apps, self._uris, out=self._out, standing=self._standing)
+        return resolve(
+            config,
+            self._apps,
+            self._uris,
+            out=self._out,
+            standing=self._standing,
+            workers=self._workers,
+        )
 
     def _parallel(self) -> int:
         """Returns the number of concurrent inferences: one for the lowest latency, unless only
@@ -261,7 +277,7 @@ class Node(DeprecatedNodeMembers):
                 self.result_store.everything.append(history.sink)
             if cancel.is_set():
                 raise Cancelled("stopped before the first frame")
-            self._install(spec, plan)
+            self.inference.operator_registry.add(self._offered(spec, plan))
             sinks = self.result_store.open_declared(plan)
             diff = self.pipeline_manager.prepare(spec, plan, models, sinks, {})
             if member is not None:
@@ -269,6 +285,7 @@ class Node(DeprecatedNodeMembers):
             self._started_ns = time.monotonic_ns()
             self.executor_pool.start()
             self._switch(diff, {})
+            self._workers.keep(spec.applications)
             self.dispatcher.start()
         except BaseException:
             self.stop()
@@ -305,9 +322,14 @@ class Node(DeprecatedNodeMembers):
             if not self.ready:
                 raise UsageError("start the node before reconfiguring it")
             cancel = cancel or self._stopping
-            return self._reload(
-                self._resolve(config), progress, cancel, states or {}, awaiting or {}
-            )
+            lift = False
+            try:
+                after = self._resolve(config)
+                changes = self._reload(after, progress, cancel, states or {}, awaiting or {})
+                lift = not keep_quarantine
+            finally:
+                self._workers.keep(self.spec.applications, lift=lift)
+            return changes
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until every camera has ended (or reached *frames*) and all results are emitted.
@@ -361,6 +383,7 @@ class Node(DeprecatedNodeMembers):
         storing = threading.Thread(target=None if history is None else history.close, daemon=True)
         storing.start()
         self.result_store.close(max(_SINKS_LEAST_S, left(_SINKS_S)))
+        self._workers.close()  # after the sinks, whose code may run there
         storing.join()
         self.previews.close()
         if busy:
@@ -383,7 +406,7 @@ class Node(DeprecatedNodeMembers):
 
     def health(self) -> dict[str, ApplicationHealth]:
         """Returns the state, restart count and last error of each application, by name."""
-        return {one.application.name: ApplicationHealth() for one in self.spec.placements}
+        return {app.name: self._health.of(app) for app in self.spec.applications}
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`stop`."""
@@ -485,7 +508,8 @@ class Node(DeprecatedNodeMembers):
             models = self._load_models(plan, progress, cancel)
             sinks = store.open_declared(plan)
             everything = self._everything(before, after)
-            installed = self._install(after, plan)
+            offered = self._offered(after, plan)
+            installed = registry.add(offered)
             found = diff = manager.prepare(after, plan, models, sinks, states)
             until = time.monotonic() + _SWITCH_S
 
@@ -508,6 +532,7 @@ class Node(DeprecatedNodeMembers):
             self.model_manager.unload_all(self.model_manager.models.keys() - loaded)
             store.sinks.close_some(set(store.sinks.opened()) - set(opened), _CLOSE_SINKS_S)
             raise
+        registry.rebind(offered)
         self.model_manager.keep(models.keys())
         end = time.monotonic() + _LEAVE_S
         while not manager.settled() and time.monotonic() < end:
@@ -515,6 +540,7 @@ class Node(DeprecatedNodeMembers):
                 break
         dispatcher.call(lambda: manager.forget(diff), _SWITCH_S)
         manager.disconnect(diff.replaced)
+        manager.hand_over(diff)
         self.executor_pool.weigh(plan)
         unused = set(store.sinks.opened()) - {*everything, *sinks}
         if unused:
@@ -542,15 +568,14 @@ class Node(DeprecatedNodeMembers):
         if self.pipeline_manager.ended:
             self._finished.set()
         self.ladder_control.poll(now_ns)
+        self._health.poll((feed.pipeline.backlog for feed in self.feeds.values()), now_ns)
         self.pipeline_manager.identities.poll(now_ns)
 
-    def _install(self, spec: NodeSpec, plan: ExecutionPlan) -> frozenset[str]:
-        """Registers the custom operators of *spec*, compiled as *plan*, so that they can run for
-        any camera in the cluster. Returns their ids.
+    def _offered(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
+        """Returns the plans whose custom operators can run for any camera in the cluster, given
+        *spec* compiled as *plan*.
         """
-        if not self.placed:
-            return frozenset()
-        return self.inference.operator_registry.add([plan, spec.idle(self.registry.resolve)])
+        return [spec.idle(self.registry.resolve), plan] if self.placed else []
 
     def _everything(self, before: NodeSpec, after: NodeSpec) -> list[Sink]:
         """Returns the sinks that receive the records of all applications from now on."""

@@ -18,6 +18,7 @@ from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application, compile_applications, load_application
 from edgesdk.graph.plan import Card, ExecutionPlan
+from edgesdk.isolation.applications import ApplicationWorkers, IsolatedApplication, is_isolated
 from edgesdk.models import default_cache
 
 log = logging.getLogger(__name__)
@@ -96,7 +97,11 @@ class ApplicationCameras:
 
 
 def _applications(
-    apps: Sequence[Application[Any] | str], config: Config, cameras: Iterable[str], standing: bool
+    apps: Sequence[Application[Any] | str],
+    config: Config,
+    cameras: Iterable[str],
+    standing: bool,
+    workers: ApplicationWorkers | None,
 ) -> list[ApplicationCameras]:
     """Returns the cameras that each of *apps*, and of *config*'s applications, runs on."""
     here = ", ".join(cameras)
@@ -105,7 +110,9 @@ def _applications(
     wanted: list[tuple[Application[Any], Sequence[str] | None]] = [
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
-    wanted += [(_configured(name, entry), entry.cameras) for name, entry in config.apps.items()]
+    wanted += [
+        (_configured(name, entry, workers), entry.cameras) for name, entry in config.apps.items()
+    ]
     may_idle = standing or bool(_recorded(config))
     if not wanted and not may_idle:
         raise UsageError("no application: name one, such as people.py:people")
@@ -128,20 +135,20 @@ def _recorded(config: Config) -> set[str]:
     return {name for name, c in config.cameras.items() if c.keep and config.history is not None}
 
 
-def _configured(name: str, entry: ApplicationConfig) -> Application[Any]:
+def _configured(
+    name: str, entry: ApplicationConfig, workers: ApplicationWorkers | None
+) -> Application[Any]:
     """Loads the application of *entry* under the name *name*, and applies the file's settings to
     it."""
-    found = load_application(entry.app)
-    named = Application(
-        found.function,
-        name=name,
-        deadline_ns=found.deadline_ns if entry.deadline is None else int(entry.deadline),
-        weight=found.weight if entry.weight is None else entry.weight,
-        cameras=found.cameras,
-        place=found.place,
-        exact=found.exact if entry.exact is None else entry.exact,
-        accuracy=found.accuracy if entry.accuracy is None else entry.accuracy,
-    )
+    if workers is not None and is_isolated(entry):
+        named: Application[Any] = workers.load(name, entry).renamed(name)
+    else:
+        named = load_application(entry.app).renamed(name)
+        named.rate, named.keyframes = None, False
+    named.deadline_ns = named.deadline_ns if entry.deadline is None else int(entry.deadline)
+    named.weight = named.weight if entry.weight is None else entry.weight
+    named.exact = named.exact if entry.exact is None else entry.exact
+    named.accuracy = named.accuracy if entry.accuracy is None else entry.accuracy
     if entry.keyframes and entry.fps is None:
         raise UsageError(
             f"[apps.{name}] has keyframes = true but no fps; set fps, or write "
@@ -193,6 +200,10 @@ class NodeSpec:
         return compile_applications(found, resolve)
 
     @property
+    def applications(self) -> list[Application[Any]]:
+        return [placement.application for placement in self.placements]
+
+    @property
     def pairs(self) -> list[tuple[str, str]]:
         """Returns applications and the cameras that they run on, by name."""
         return [(p.application.name, camera) for p in self.placements for camera in p.cameras]
@@ -220,9 +231,10 @@ def resolve(
     *,
     out: Path | None = None,
     standing: bool = False,
+    workers: ApplicationWorkers | None = None,
 ) -> NodeSpec:
     """Returns the specification of a node with *config* plus *apps*, *cameras* (URI by name) and
-    *out*.
+    *out*. Isolated applications are loaded into *workers*; without them, into this process.
 
     Raises UsageError (GraphError, ConfigError). That includes having nothing to run, and an
     application without any of its cameras, unless the node is *standing*.
@@ -235,7 +247,8 @@ def resolve(
     }
     if out is None and config.results.out is not None:
         out = Path(config.results.out)
-    return NodeSpec(config, every, sources, _applications(apps, config, every, standing), out)
+    placements = _applications(apps, config, every, standing, workers)
+    return NodeSpec(config, every, sources, placements, out)
 
 
 def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
@@ -294,6 +307,7 @@ def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
         needs = plan.selectors[app, camera]
         found[app] = (
             (said.deadline_ns, said.weight, said.exact),
+            _worker_of(plan, app, camera),
             {name: plan.operators[i].key for name, i in outputs.items()},
             {name: sorted(plan.operators[i].id for i in found) for name, found in needs.items()},
             [
@@ -310,6 +324,13 @@ def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
             ],
         )
     return found
+
+
+def _worker_of(plan: ExecutionPlan, app: str, camera: str) -> object:
+    """Returns the supervisor that the custom operators of *app* depend on, or None."""
+    found = plan.applications[app]
+    has_code = any(one.owner == app and one.camera == camera for one in plan.operators)
+    return found.supervisor if has_code and isinstance(found, IsolatedApplication) else None
 
 
 def _restart_needed(before: Config, after: Config) -> list[str]:

@@ -22,9 +22,9 @@ import msgspec
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph.plan import Step
+from edgesdk.runtime.operator_threads import UserOperatorRunner, run_call
 from edgesdk.runtime.pipeline_stages import Stage, StageGraph
 from edgesdk.runtime.request import Outcome
-from edgesdk.runtime.user_operators import UserOperatorRunner, run_call
 
 if TYPE_CHECKING:
     from edgesdk.runtime.camera import CameraFeed
@@ -103,6 +103,10 @@ def export_states(
         if stage.stateful
         and any((app, graph.camera) in streams for app in stage.planned.applications)
     ]
+    # Isolated applications may each have an operator with the same id. One state serves all.
+    wanted = list(
+        {(camera, stage.planned.id): (camera, stage) for camera, stage in wanted}.values()
+    )
     taken_ns = time.monotonic_ns()
     found: dict[Key, Outcome] = {}
     all_there = threading.Event()

@@ -17,8 +17,10 @@ from typing import Any
 from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.ladders import in_classes_of
+from edgesdk.isolation.proxies import continued
 from edgesdk.log import ThrottledLogger
 from edgesdk.records import Provenance
+from edgesdk.runtime.backlog import OperatorBacklog
 from edgesdk.runtime.ladders import RungChoice
 from edgesdk.runtime.ledger import End
 from edgesdk.runtime.pipeline_services import FrameHistory as FrameHistory
@@ -62,7 +64,8 @@ class CameraPipeline:
     """Runs the stages of one camera's frames.
 
     *ports* has an entry for each stage that an executor runs: every inference and, in a cluster,
-    every stateless custom operator. *result_streams* is keyed by application.
+    every stateless custom operator. *result_streams* is keyed by application. *queue* is the
+    camera's queue length.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class CameraPipeline:
         services: PipelineServices,
         *,
         lossless: bool = False,
+        queue: int = 1,
     ) -> None:
         self.graph = graph
         self.result_streams = result_streams
@@ -82,6 +86,7 @@ class CameraPipeline:
         self.touched = False
         self.lossless = lossless
         self.ladders = RungChoice(graph)
+        self.backlog = OperatorBacklog(graph, queue)
         self._patience_ns = max(graph.deadlines_ns.values())
         self._clocks = clocks
         self._services = services
@@ -97,7 +102,7 @@ class CameraPipeline:
     def take_over(self, before: CameraPipeline) -> None:
         """Inherits the state of each operator that *before* also has."""
         for mine, theirs in self.graph.shared(before.graph):
-            mine.step = theirs.step
+            mine.step = continued(mine.step, theirs.step)
             if mine.regions is not None and theirs.regions is not None:
                 mine.regions.planner = theirs.regions.planner
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
@@ -203,19 +208,26 @@ class CameraPipeline:
             if task.settled(twin.index) and not task.settled(index):
                 task.values[index] = task.values[twin.index]
                 return self._advance(task)
+        self.backlog.advanced(task)
         if task.view is not None and not self.keep_pixels:
             self._release_pixels(task)
         self._close(task)
 
     def _begin(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         missing = [value for value in inputs if isinstance(value, Missing)]
+        routed = stage.index in self.ports and (not stage.own or self._is_routed(stage))
+        if stage.own and not missing and not self.lossless:
+            now, keeps = time.monotonic_ns(), self.keep_pixels
+            if not self.backlog.admit(task, stage, now, routed=routed, keeps_pixels=keeps):
+                missing = [Missing(End("dropped", "backlog"))]
         if stage.stateful:
-            task.values[stage.index] = Mark.RUNNING
+            # A frame without input ends now: it must not hold its pixels while it waits its turn.
+            task.values[stage.index] = missing[0] if missing else Mark.RUNNING
             self._order[stage.index].settle(task.key, missing[0] if missing else inputs)
             self._run_in_order(stage, time.monotonic_ns())
         elif missing:
             task.values[stage.index] = missing[0]
-        elif stage.index in self.ports and not self._latencies.is_brief(stage.index):
+        elif routed:
             self._infer(task, stage, inputs)
         elif stage.own:
             task.made.append(stage.index)
@@ -223,6 +235,12 @@ class CameraPipeline:
             self._call(task, stage, inputs)
         else:
             task.values[stage.index] = self._run(task, stage, inputs)
+
+    def _is_routed(self, stage: Stage) -> bool:
+        """Returns whether calls of the custom *stage*, which has a port, go to the balancer."""
+        # The port of an id leads to one application's worker, which others must not depend on.
+        owner = getattr(self.ports[stage.index].model, "owner", "")
+        return owner == stage.planned.owner and not self._latencies.is_brief(stage.index)
 
     def _run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
         """Runs a built-in operator on the dispatcher. Returns its value, or Missing if it fails."""
@@ -334,6 +352,8 @@ class CameraPipeline:
             return  # the frame was abandoned
         if outcome.dropped == "deadline" and self._try_later(task, stage, first, outcome):
             return
+        if stage.own and outcome.dropped is None:
+            self.backlog.returned(stage, outcome.error, time.monotonic_ns())
         gathered = task.crops[stage.index]
         gathered.left -= 1
         task.times.append(outcome.times)
@@ -397,6 +417,8 @@ class CameraPipeline:
         if task.key not in self._tasks:
             return  # the frame was abandoned
         self._clocks[stage.index].latency.add(outcome.times.infer)
+        if outcome.dropped is None:
+            self.backlog.returned(stage, outcome.error, time.monotonic_ns())
         value = outcome.values[0] if outcome.values else self._missing(stage, outcome)
         self._settle(task, stage, value)
 
@@ -416,7 +438,7 @@ class CameraPipeline:
             if found is None:
                 self._settle(task, stage, Missing(End("dropped", "deadline")))
             elif isinstance(found, Missing):
-                self._settle(task, stage, found)
+                continue  # settled when it arrived
             elif stage.own:
                 self._call(task, stage, found)
             else:

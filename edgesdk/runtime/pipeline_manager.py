@@ -15,6 +15,7 @@ from edgesdk.capture.source import Kind
 from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.isolation.proxies import WorkerStep
 from edgesdk.runtime.camera import CameraFeed, rates_needed, slots_needed
 from edgesdk.runtime.identities import NodeIdentities
 from edgesdk.runtime.ledger import Ledger
@@ -78,7 +79,7 @@ class PipelineManager:
     ``feeds``, ``polled`` (which includes cameras that are ending), ``result_streams`` and
     ``clocks`` are replaced, never mutated, so any thread may read them. ``result_streams``, by
     application and camera, includes removed ones, whose counts stay in the totals. Mutating methods
-    run on the dispatcher, except :meth:`prepare` and :meth:`disconnect`.
+    run on the dispatcher, except :meth:`prepare`, :meth:`hand_over` and :meth:`disconnect`.
     """
 
     def __init__(
@@ -157,6 +158,7 @@ class PipelineManager:
                         self._clocks_of(graph),
                         self._inference,
                         lossless=spec.sources[camera].lossless,
+                        queue=spec.cameras[camera].queue,
                     )
         except BaseException:
             self.disconnect(diff.pipelines.values())
@@ -319,6 +321,13 @@ class PipelineManager:
         self.polled = tuple(self.feeds.values())
         used = {(p.camera, p.id) for p in diff.plan.operators}
         self.clocks = {key: clock for key, clock in self.clocks.items() if key in used}
+
+    def hand_over(self, diff: PipelineDiff) -> None:
+        """Moves operator states out of the workers that *diff* has replaced. It may block."""
+        for pipeline in diff.pipelines.values():
+            for stage in pipeline.graph.stages.values():
+                if isinstance(stage.step, WorkerStep):
+                    stage.step.finish_succession()
 
     def disconnect(self, pipelines: Iterable[CameraPipeline]) -> None:
         """Removes the scheduler's streams of *pipelines*, which receive no more frames."""

@@ -30,6 +30,12 @@ _BRIEF_NS = 2_000_000
 _HANDING_ON_NS = 10_000_000
 
 
+def thread_of(planned: PlannedOperator) -> str:
+    """Names the thread of a custom operator. One that applications share has a thread of its own,
+    so that it does not wait for the other operators of any of them."""
+    return "+".join(sorted(planned.applications))
+
+
 class Stage:
     """Runs one planned operator on one camera, and holds its state.
 
@@ -37,6 +43,7 @@ class Stage:
         index: Its index in the plan.
         inputs: The indices of its input stages.
         thread: For a custom operator, the name of the thread that calls it.
+        is_running: Whether that thread is calling it now.
         boxes: For an inference on *crops*, the stage that provides their boxes.
         regions: Set for a detector that runs on regions.
         twin: The stage of the same detector for applications with the opposite ``exact``, if any.
@@ -55,7 +62,8 @@ class Stage:
         self.on_backbone = first is not planned
         self.boxes = first.inputs[-1] if first.inputs else -1
         self.crops = first.role == "inference" and len(first.inputs) > 1
-        self.thread = f"{min(planned.applications)}/{planned.camera}"
+        self.thread = f"{thread_of(planned)}/{planned.camera}"
+        self.is_running = False
         runs_here = planned.role not in ("source", "inference")
         self.step: Step | None = planned.start() if runs_here else None
         wanted = ((name, planned.params.get(name)) for name in ("score", "iou"))
@@ -66,7 +74,11 @@ class Stage:
 
     def run(self, inputs: Sequence[Any], info: FrameInfo) -> Any:
         assert self.step is not None
-        return self.step.step(*inputs, info)
+        self.is_running = True
+        try:
+            return self.step.step(*inputs, info)
+        finally:
+            self.is_running = False
 
     def asks(self, inputs: Sequence[Any], info: FrameInfo) -> Sequence[ImageRegion | OperatorCall]:
         """Returns the items of this stage's request: the frame, one crop per detection, the
@@ -160,6 +172,7 @@ class StageGraph:
         for stage in self.inferences:
             if stage.planned.kind == "detect":
                 stage.twin = detectors.get((stage.planned.key, not stage.planned.exact))
+        self.has_code = any(stage.own for stage in self.stages.values())
         own = [s for s in self.stages.values() if s.own and s.takes_frames]
         self.pixel_stages = [*(s for s in self.inferences if s.takes_frames), *own]
         """The stages that hold a frame's pixels while they wait or run on another thread."""
@@ -182,8 +195,12 @@ class StageGraph:
         """Returns the pairs of stages, here and in *other*, with the same operator and
         start time.
         """
-        theirs = {(s.planned.key, s.planned.exact): s for s in other.stages.values()}
-        mine = ((stage, (stage.planned.key, stage.planned.exact)) for stage in self.stages.values())
+
+        def identity(stage: Stage) -> object:
+            return stage.planned.key, stage.planned.exact, stage.planned.owner
+
+        theirs = {identity(stage): stage for stage in other.stages.values()}
+        mine = ((stage, identity(stage)) for stage in self.stages.values())
         return [(stage, theirs[key]) for stage, key in mine if key in theirs]
 
     def rates(self) -> tuple[Rate, ...] | None:

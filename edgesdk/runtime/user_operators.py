@@ -1,10 +1,4 @@
-"""Runs custom operators on one thread per application and camera, so that they cannot delay each
-other.
-
-An application's operators are called one at a time for each camera, so per-camera state needs no
-locks. Stateful operators run in capture order, and stateless ones as their inputs arrive. An
-exception fails that frame for that application only. An operator that never returns blocks only
-that application on that camera.
+"""Offers stateless custom operators to the cluster.
 
 A stateless operator depends only on its arguments, so any peer that has the same operator can run a
 call. (The id covers its source, its parameters and everything upstream.) An executor treats it like
@@ -15,9 +9,6 @@ from __future__ import annotations
 
 import logging
 import platform
-import queue
-import threading
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import cache, partial
@@ -27,24 +18,22 @@ import msgspec
 import numpy as np
 
 from edgesdk.core.sched import SchedulerFull
-from edgesdk.errors import Cancelled
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.frames import FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.inference.host import processor
+from edgesdk.isolation.proxies import WorkerOperator
 from edgesdk.models.wire import travels
 from edgesdk.runtime.executor import Executor
-from edgesdk.runtime.request import Execution, OperatorCall, Outcome, Times, version_of
+from edgesdk.runtime.operator_threads import UserOperatorRunner as UserOperatorRunner
+from edgesdk.runtime.pipeline_stages import thread_of
+from edgesdk.runtime.request import Execution, OperatorCall, Outcome, version_of
 
 # The initial cost of an operator that has never run. A high value would keep it from being tried.
 _GUESS_NS = 50_000_000
 
 log = logging.getLogger(__name__)
 
-# Calls that may wait for one application; further frames are dropped ("queue").
-_WAITING = 32
-_QueuedCall = tuple[Callable[[], Any], Callable[[Outcome], None]]
-"""A call, and its completion callback on the application's thread."""
 _LEAVE_S = 1.0
 
 
@@ -70,9 +59,17 @@ class RemoteOperator:
         self.travels = True
         self._execution = execution_of(planned.custom)
         self._whole = [planned.custom.takes_view(i) for i in range(self.arguments)]
+        self.owner = planned.owner
+        self._custom = planned.custom
         self._step = planned.start()
         self._run = run
         self._seen = planned.custom.announced is not None
+
+    def rebind(self, planned: PlannedOperator) -> None:
+        """Runs the code of *planned*, which has the same id, if its worker is another one."""
+        assert planned.custom is not None
+        if _supervisor(planned.custom) is not _supervisor(self._custom):
+            self._step, self._custom, self.owner = planned.start(), planned.custom, planned.owner
 
     @property
     def instances(self) -> Sequence[RemoteOperator]:
@@ -119,6 +116,10 @@ class RemoteOperator:
         )
 
 
+def _supervisor(operator: Operator[Any, Any]) -> object:
+    return operator.supervisor if isinstance(operator, WorkerOperator) else None
+
+
 def execution_of(operator: Operator[Any, Any]) -> Execution:
     """Returns the local execution of *operator*, without the node name."""
     return Execution(
@@ -162,106 +163,6 @@ def _detached(view: FrameView, whole: bool, copy: bool) -> FrameView:
     return FrameView(image, view.colour, box)
 
 
-class _Calls(queue.Queue[_QueuedCall | None]):
-    """Queues calls in the order of arrival, with urgent ones first."""
-
-    def put_first(self, item: _QueuedCall) -> None:
-        with self.mutex:
-            self.queue.appendleft(item)
-            self.unfinished_tasks += 1
-            self.not_empty.notify()
-
-
-class UserOperatorRunner:
-    """Calls custom operators on named threads, such as ``people/door``. Thread-safe."""
-
-    def __init__(self, post: Callable[[list[Callable[[], None]]], None]) -> None:
-        self._post = post
-        self._queues: dict[str, _Calls] = {}
-
-    def call(
-        self,
-        thread: str,
-        function: Callable[[], Any],
-        done: Callable[[Outcome], None],
-        *,
-        lossless: bool = False,
-    ) -> None:
-        """Runs *function* on *thread*, and posts *done* with its value or error. If *lossless*, the
-        queue has no limit, because the caller bounds it.
-        """
-        calls = self._calls(thread)
-        if lossless or calls.qsize() < _WAITING:
-            calls.put((function, self._posting(done)))
-        else:
-            self._post([partial(done, Outcome(dropped="queue"))])
-
-    def interject(
-        self, thread: str, function: Callable[[], Any], done: Callable[[Outcome], None]
-    ) -> None:
-        """Calls *function* after the current call of *thread*, before all that wait."""
-        self._calls(thread).put_first((function, self._posting(done)))
-
-    def run(self, thread: str, function: Callable[[], Any]) -> Any:
-        """Runs *function* on *thread* ahead of queued calls, and returns its result or raises its
-        exception. Raises Cancelled if the node stops first.
-        """
-        ended: queue.SimpleQueue[Outcome] = queue.SimpleQueue()
-        self._calls(thread).put_first((function, ended.put))
-        outcome = ended.get()
-        if outcome.error is not None:
-            raise outcome.error
-        if outcome.values is None:
-            raise Cancelled("the node was stopped")
-        return outcome.values[0]
-
-    def _posting(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
-        return lambda outcome: self._post([partial(done, outcome)])
-
-    def _calls(self, thread: str) -> _Calls:
-        calls = self._queues.get(thread)
-        if calls is None:
-            calls = self._queues[thread] = _Calls()
-            server = threading.Thread(target=self._serve, args=(calls,), name=f"app-{thread}")
-            # A call that never returns must not keep the process from ending.
-            server.daemon = True
-            server.start()
-        return calls
-
-    def waiting(self) -> int:
-        return sum(calls.qsize() for calls in self._queues.values())
-
-    def stop(self) -> None:
-        """Drops queued calls (``shutdown``), and stops each thread after its current call."""
-        for calls in self._queues.values():
-            while True:
-                try:
-                    item = calls.get_nowait()
-                except queue.Empty:
-                    break
-                if item is not None:
-                    item[1](Outcome(dropped="shutdown"))
-            calls.put_nowait(None)
-        self._queues.clear()
-
-    def _serve(self, calls: _Calls) -> None:
-        while (item := calls.get()) is not None:
-            function, done = item
-            done(run_call(function))
-
-
-def run_call(function: Callable[[], Any]) -> Outcome:
-    """Calls *function*, and returns its value or error and its duration."""
-    # Do not bind the outcome to a variable: an error's traceback references this frame, and the
-    # cycle would hold the camera frame's ring slot until the next garbage collection, if there is
-    # one.
-    started = time.monotonic_ns()
-    try:
-        return Outcome(values=[function()], times=Times(infer=time.monotonic_ns() - started))
-    except Exception as error:
-        return Outcome(error=error, times=Times(infer=time.monotonic_ns() - started))
-
-
 def placeable(operator: PlannedOperator) -> bool:
     """Returns whether *operator* is a stateless custom operator, which may run on any node."""
     return operator.custom is not None and operator.role == "value"
@@ -295,7 +196,7 @@ class OperatorRegistry:
         wanted = {o.id: o for plan in plans for o in plan.operators if placeable(o)}
         for planned in wanted.values():
             if planned.id not in self._operators:
-                app = min(planned.applications)
+                app = thread_of(planned)
                 operator = RemoteOperator(planned, app, partial(self._operator_runner.run, app))
                 try:
                     self._executor(app).add_model(operator)
@@ -309,6 +210,12 @@ class OperatorRegistry:
                     continue
                 self._operators = {**self._operators, planned.id: operator}
         return frozenset(wanted)
+
+    def rebind(self, plans: Iterable[ExecutionPlan]) -> None:
+        """Points the operators of *plans*, which now run, to their applications' workers."""
+        wanted = {o.id: o for plan in plans for o in plan.operators if o.id in self._operators}
+        for planned in wanted.values():
+            self._operators[planned.id].rebind(planned)
 
     def keep(self, wanted: AbstractSet[str]) -> None:
         """Removes the operators that are not *wanted*. Running calls complete."""

@@ -67,18 +67,23 @@ def make_app(
 
     async def ready(request: Request) -> Response:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
-        with the reasons in ``not_ready``.
+        with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
+        problem, and the operator. The node stays ready while it has other work that it can do.
         """
         now = view.snapshot()
         blind = now.pool.blind if now.pool is not None else ""
         waits = [*now.not_ready, *([f"detection is unavailable: {blind}"] if blind else [])]
-        is_ready = now.ready and not blind
-        document = {"schema": 1, "ready": is_ready, "not_ready": waits}
+        health = now.health.items()
+        degraded = [f"application {app} is {one}" for app, one in health if one.state != "running"]
+        is_down = bool(health) and now.pool is None and all(one.is_faulty for _, one in health)
+        waits += degraded if is_down else []
+        is_ready = now.ready and not blind and not is_down
+        document = {"schema": 1, "ready": is_ready, "not_ready": waits, "degraded": degraded}
         return _json(document, 200 if is_ready else 503)
 
     async def cameras(request: Request) -> Response:
         """Returns the state of each camera with its frame counts per application, and the state of
-        the node's inference devices and sinks.
+        the node's applications (``health``), inference devices and sinks.
         """
         now = view.snapshot()
         found = {}
@@ -94,6 +99,7 @@ def make_app(
                 "seconds": round(now.seconds, 3),
                 "ready": now.ready,
                 "cameras": found,
+                "health": now.health,
                 "devices": now.devices,
                 "sinks": now.sinks,
                 "past": past is not None,

@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 from edgesdk.records import CameraFrames, CameraState, SinkState
 from edgesdk.sensors import powers, temperatures
-from edgesdk.snapshot import HistogramView, NodeSnapshot, NodeView, PoolView
+from edgesdk.snapshot import ApplicationState, HistogramView, NodeSnapshot, NodeView, PoolView
 
 
 def make_registry(view: NodeView) -> CollectorRegistry:
@@ -45,6 +45,7 @@ class _NodeCollector(Collector):
         yield _gauge("ready", "1 once all models are loaded and warmed up.", [], [((), now.ready)])
         yield _gauge("uptime_seconds", "Seconds since the node started.", [], [((), now.seconds)])
         yield from _frames(now)
+        yield from _applications(now)
         yield from _cameras(now)
         yield from _work(now)
         yield from _devices(now)
@@ -100,6 +101,19 @@ def _numbers(counted: CameraFrames) -> Iterator[tuple[tuple[str, str], float]]:
         for field, number in value.items() if isinstance(value, dict) else ():
             if isinstance(number, int | float) and not isinstance(number, bool):
                 yield (name, field), number
+
+
+def _applications(now: NodeSnapshot) -> Iterator[Metric]:
+    health = now.health.items()
+    states = (((app, s), h.state == s) for app, h in health for s in get_args(ApplicationState))
+    what = "1 for the current state of the application's own code, 0 for the others."
+    yield _gauge("application_state", what, ["app", "state"], states)
+    problems = (((app, h.operator, h.state), 1) for app, h in health if h.state != "running")
+    what = "1 for the operator that keeps an application from running normally."
+    yield _gauge("application_problem", what, ["app", "operator", "state"], problems)
+    restarts = (((app,), h.restarts) for app, h in health)
+    what = "Restarts of the application's worker process after a failure."
+    yield _counter("application_restarts", what, ["app"], restarts)
 
 
 def _cameras(now: NodeSnapshot) -> Iterator[Metric]:

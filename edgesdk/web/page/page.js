@@ -108,11 +108,18 @@ function showCamera(name, now) {
   );
 }
 
-function showLost(devices) {
-  const lost = Object.entries(devices).filter(([, device]) => device.lost);
+function showProblems(devices, health) {
+  const problems = [
+    ...Object.entries(devices)
+      .filter(([, device]) => device.lost)
+      .map(([name, device]) => `Device ${name} is lost: ${device.lost}`),
+    ...Object.entries(health)
+      .filter(([, app]) => app.state !== "running")
+      .map(([name, app]) => [`Application ${name} is ${app.state}`, app.operator, app.error].filter(Boolean).join(": ")),
+  ];
   const list = document.getElementById("lost");
-  list.hidden = lost.length === 0;
-  list.replaceChildren(...lost.map(([name, device]) => element("p", "", `Device ${name} is lost: ${device.lost}`)));
+  list.hidden = problems.length === 0;
+  list.replaceChildren(...problems.map((text) => element("p", "", text)));
 }
 
 function showSinks(sinks) {
@@ -152,7 +159,7 @@ function show(now, pool) {
   if (wanted in now.cameras) open(wanted, now.cameras[wanted].camera);
   wanted = "";
   document.getElementById("none").hidden = cards.size > 0 || pool !== null;
-  showLost(now.devices);
+  showProblems(now.devices, now.health);
   showSinks(now.sinks);
   document.getElementById("past").hidden = !now.past;
 }

@@ -1,0 +1,56 @@
+"""Combines what pipelines and workers know of each application's own code, and logs changes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Any, get_args
+
+import msgspec
+
+from edgesdk.graph import Application
+from edgesdk.isolation.applications import IsolatedApplication
+from edgesdk.runtime.backlog import OperatorBacklog
+from edgesdk.snapshot import ApplicationHealth, ApplicationState
+
+log = logging.getLogger(__name__)
+
+_LOOK_NS = 500_000_000
+_REPEAT_NS = 30_000_000_000
+_RANK = {state: rank for rank, state in enumerate(get_args(ApplicationState))}
+
+
+class HealthMonitor:
+    """Tracks the state of applications. :meth:`poll` runs on the dispatcher, :meth:`of` anywhere."""
+
+    def __init__(self) -> None:
+        self._problems: Mapping[str, ApplicationHealth] = {}
+        self._logged: dict[tuple[str, str], int] = {}
+        self._look_ns = 0
+
+    def poll(self, backlogs: Iterable[OperatorBacklog], now_ns: int) -> None:
+        """Finds each application's worst problem, at most twice per second."""
+        if now_ns < self._look_ns:
+            return
+        self._look_ns = now_ns + _LOOK_NS
+        found = [problem for backlog in backlogs for problem in backlog.problems(now_ns)]
+        found.sort(key=lambda one: _RANK[one[1].state])
+        before, self._problems = self._problems, {a: one for apps, one in found for a in apps}
+        self._logged = {key: at for key, at in self._logged.items() if now_ns - at < _REPEAT_NS}
+        for app, problem in self._problems.items():
+            is_new = app not in before or before[app].state != problem.state
+            if is_new and (app, problem.state) not in self._logged:
+                self._logged[app, problem.state] = now_ns
+                log.warning("application %s is %s", app, problem)
+
+    def of(self, application: Application[Any]) -> ApplicationHealth:
+        """Returns the state of *application*."""
+        health = ApplicationHealth()
+        if isinstance(application, IsolatedApplication):
+            health = application.supervisor.health()
+        problem = self._problems.get(application.name)
+        if problem is None or _RANK[problem.state] <= _RANK[health.state]:
+            return health
+        return msgspec.structs.replace(
+            health, state=problem.state, operator=problem.operator, error=problem.error
+        )
