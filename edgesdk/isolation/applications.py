@@ -78,7 +78,7 @@ class IsolatedApplication(Application[Any]):
 
 
 class ApplicationWorkers:
-    """Owns the workers of isolated applications. It starts no process or thread until one is loaded.
+    """Owns the workers of isolated applications. It starts nothing until one is loaded.
 
     One thread at a time may change it; any may close it. Use it as a context manager, or call
     :meth:`close`.

@@ -14,6 +14,7 @@ import socket
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -135,7 +136,11 @@ class _Code:
         try:
             return pickle.dumps((True, found.export_state()))
         except TypeError:
-            return pickle.dumps((False, found._keeper))
+            # The attributes only: an operator's class cannot be pickled by its name.
+            keeper = found._keeper
+            return pickle.dumps(
+                (False, keeper if isinstance(keeper, (set, deque)) else vars(keeper))
+            )
 
     def take_over(self, step: int, data: bytes) -> None:
         is_exported, state = pickle.loads(data)  # noqa: S301  # from the same application
@@ -144,8 +149,10 @@ class _Code:
             found.import_state(state)
         elif isinstance(state, set):
             found._keeper.update(state)
+        elif isinstance(state, deque):
+            found._keeper.extend(state)
         else:
-            vars(found._keeper).update(vars(state))
+            vars(found._keeper).update(state)
 
     def call_back(self, address: CodeAddress, record: dict[str, Any]) -> None:
         self._sink_param(address, "function")(record)
@@ -163,7 +170,7 @@ class _Code:
         for entry in entries:
             try:
                 encoded.append(_encoded(writer, entry) if entry.route == UNENCODED else entry)
-            except Exception as error:
+            except Exception as error:  # noqa: PERF203  # one record must not fail the others
                 refused[entry.sequence] = f"it cannot be serialized: {said_by(error)}"
         try:
             report = _report_of(writer.deliver(encoded) if encoded else None, encoded)

@@ -96,6 +96,7 @@ class WorkerSupervisor:
         self._workers: set[WorkerProcess] = set()
         self._active: WorkerProcess | None = None
         self._spare: WorkerProcess | None = None
+        self._builder: WorkerProcess | None = None
         self._policy = RestartPolicy()
         self._restart_at = 0.0
         self._state: ApplicationState = "running"
@@ -126,7 +127,8 @@ class WorkerSupervisor:
 
     @property
     def has_workers(self) -> bool:
-        return bool(self._workers)
+        with self._lock:
+            return any(not worker.reason for worker in self._workers)
 
     def health(self) -> ApplicationHealth:
         worker = self.active
@@ -143,18 +145,14 @@ class WorkerSupervisor:
         """Returns the application's graph, which is built once. Raises GraphError."""
         if request not in self._graphs:
             # A running worker may hang or be quarantined, and a failed build must not disturb it.
-            worker = None if self.is_installed else self.active
-            own = None
+            worker = (None if self.is_installed else self.active) or self._builder
             try:
-                if worker is None:
-                    worker = own = self._load(self._spawn())[0]
+                if worker is None or worker.reason:
+                    worker = self._builder = self._load(self._spawn())[0]
                 limit = self.limits.start_s
                 reply = worker.call("", "build", request, seconds=limit, setting="start_timeout")
             except ApplicationFailed as error:
                 raise GraphError(f"{self._address}: cannot build its graph: {error}") from None
-            finally:
-                if own is not None:
-                    own.stop()
             self._graphs[request] = self._read(reply, DescribedGraph)
         return self._graphs[request]
 
@@ -182,12 +180,13 @@ class WorkerSupervisor:
     def install(self) -> None:
         """Marks it as running on a node. Without custom code it needs no worker from now on."""
         self.is_installed = True
-        if not any(graph.has_code for graph in self._graphs.values()):
-            with self._lock:
-                worker, self._active = self._active, None
-            if worker is not None:
-                worker.stop()
-                worker.wait(1.0)
+        with self._lock:
+            idle, self._builder = [self._builder], None
+            if not any(graph.has_code for graph in self._graphs.values()):
+                idle, self._active = [*idle, self._active], None
+        for worker in filter(None, idle):
+            worker.stop()
+            worker.wait(1.0)
 
     def lift_quarantine(self) -> None:
         with self._lock:

@@ -23,6 +23,7 @@ from edgesdk.planner.autoscaler import (
 )
 from edgesdk.planner.problem import Problem
 from edgesdk.provision.provider import Ask, Host
+from edgesdk.snapshot import ApplicationHealth
 
 _LEAST_S = 4.0
 _AT_ONCE = 16
@@ -65,6 +66,7 @@ class FleetObserver:
         self.planned: NDArray[np.float64] = needs.reshape(len(streams), len(scale)) / scale
         self.measured = self.planned.copy()
         self.rates: dict[int, AnalysisRate] = {}
+        self._reported: dict[tuple[str, str], str] = {}  # states, by node and application
         names = [r.name for r in problem.resources]
         self._cpu = names.index("cpu") if "cpu" in names else None
         self._memory = names.index("memory") if "memory" in names else None
@@ -126,6 +128,27 @@ class FleetObserver:
                 machine.told = None  # the agent restarted and may have lost its assignment
         return silent
 
+    def _faulty(self, before: MemberStatus, seen: MemberStatus) -> dict[str, bool]:
+        """Reports and returns the applications whose own code has failed between two statuses, each
+        with whether it was quarantined all that time."""
+        found = {}
+        for app, now in seen.health.items():
+            then = before.health.get(app, ApplicationHealth())
+            key = seen.node, app
+            if now.is_faulty or then.is_faulty or now.restarts > then.restarts:
+                found[app] = now.state == then.state == "quarantined"
+                if now.error and self._reported.get(key) != now.state:
+                    self._reported[key] = now.state
+                    state = now.state if now.is_faulty else "running again after a failure"
+                    cause = ": ".join(filter(None, (now.operator, now.error)))
+                    self._told(
+                        f"application {app} is {state} on {seen.node} ({cause}); its own code is "
+                        "at fault, so it is not moved and no machine is added for it"
+                    )
+            else:
+                self._reported.pop(key, None)
+        return found
+
     def _compare(
         self, machine: ManagedMachine, before: MemberStatus, seen: MemberStatus, seconds: float
     ) -> None:
@@ -134,6 +157,7 @@ class FleetObserver:
             return
         then = {(s.app, s.camera): s for s in before.streams}
         now = {(s.app, s.camera): s for s in seen.streams}
+        faulty = self._faulty(before, seen)
         for slot in mine:
             stream = self._streams[slot]
             key = (stream.klass, stream.camera)
@@ -147,6 +171,17 @@ class FleetObserver:
                     streaming=b.camera_state == "streaming",
                 )
                 self.rates[slot] = analysis_rate(looked, stream.fps)
+                if stream.klass in faulty:
+                    self.rates[slot] = AnalysisRate(self.rates[slot].eta, "outside")
+        if any(self._streams[slot].klass in faulty for slot in mine):
+            # A worker that spins or leaks distorts the whole machine's figures; one that is
+            # quarantined uses nothing, and its streams keep their place for a corrected version.
+            is_distorted = not all(faulty.values())
+            reset = [s for s in mine if is_distorted or self._streams[s].klass in faulty]
+            self.measured[reset] = self.planned[reset]
+            mine = [slot for slot in mine if slot not in reset]
+            if not mine:
+                return
         used: dict[Any, float] = {
             self._cpu: (seen.machine.cpu_seconds - before.machine.cpu_seconds) / seconds,
             self._memory: seen.machine.memory / 1e9,

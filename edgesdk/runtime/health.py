@@ -21,7 +21,7 @@ _RANK = {state: rank for rank, state in enumerate(get_args(ApplicationState))}
 
 
 class HealthMonitor:
-    """Tracks the state of applications. :meth:`poll` runs on the dispatcher, :meth:`of` anywhere."""
+    """Tracks the state of applications. Only the dispatcher calls :meth:`poll`."""
 
     def __init__(self) -> None:
         self._problems: Mapping[str, ApplicationHealth] = {}
