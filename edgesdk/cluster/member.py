@@ -308,6 +308,7 @@ class Member:
             residents=self.scheduler.names(self.scheduler.residents()),
             operators=self.scheduler.names(self.scheduler.installed()),
             programs=node.config.node.programs,
+            health=node.health(),
             loading=self.model_placer.loading(),
             groups=GroupCounts(
                 kept=own.kept,

@@ -109,7 +109,7 @@ class _Channel:
         return descriptor
 
 
-class WorkerProcess:
+class ApplicationProcess:
     """Starts a worker for the application *name*, and sends it the request ``load`` with *load*.
     Thread-safe; calls from different threads run concurrently. Raises OSError.
 
@@ -127,7 +127,7 @@ class WorkerProcess:
         name: str,
         memory: int,
         load: Sequence[Any],
-        on_end: Callable[[WorkerProcess], None],
+        on_end: Callable[[ApplicationProcess], None],
     ) -> None:
         self.pid = 0
         self.reason = ""

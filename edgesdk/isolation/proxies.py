@@ -15,7 +15,7 @@ import msgspec
 from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.graph.plan import OperatorProxy, Step
 from edgesdk.isolation.graphs import CodeAddress, DescribedOperator, DescribedWriter
-from edgesdk.isolation.process import ApplicationFailed, WorkerProcess
+from edgesdk.isolation.process import ApplicationFailed, ApplicationProcess
 from edgesdk.isolation.server import UNENCODED
 from edgesdk.isolation.supervisor import WorkerSupervisor
 from edgesdk.isolation.values import VALUE_CLASSES, unpack_data
@@ -68,7 +68,7 @@ class WorkerStep:
         self._where = f"{operator.name} ({operator.place})"
         self._number = next(_numbers)
         self._lock = threading.Lock()
-        self._worker: WorkerProcess | None = None
+        self._worker: ApplicationProcess | None = None
         self._is_first = True
         self._predecessor: WorkerStep | None = None
         if not self.supervisor.is_installed:
@@ -115,13 +115,13 @@ class WorkerStep:
             with contextlib.suppress(EdgeError):  # its frames report that
                 self._started()
 
-    def _call(self, worker: WorkerProcess, method: str, *arguments: Any) -> Any:
+    def _call(self, worker: ApplicationProcess, method: str, *arguments: Any) -> Any:
         seconds = self.supervisor.limits.start_s
         return worker.call(
             self._where, method, self._number, *arguments, seconds=seconds, setting="start_timeout"
         )
 
-    def _started(self) -> WorkerProcess:
+    def _started(self) -> ApplicationProcess:
         with self._lock:
             worker = self.supervisor.worker()
             if worker is not self._worker:

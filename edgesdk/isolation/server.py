@@ -15,7 +15,7 @@ import sys
 import threading
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -221,7 +221,7 @@ class _Channel:
         self._code = code
         self._socket = connection
         self._buffer: mmap.mmap | None = None
-        self._pixels: weakref.ref[Any] | None = None
+        self._pixels: Callable[[], Any] = lambda: None  # a weak reference
         self._pid = os.getpid()
         _sockets.add(connection)
 
@@ -236,9 +236,10 @@ class _Channel:
             # Populated, so that a retained frame counts towards the memory limit.
             flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
             self._buffer = mmap.mmap(descriptor, 0, flags, mmap.PROT_READ)
+            self._pixels = lambda: None
             os.close(descriptor)
         request = receive_message(self._socket, first)
-        self._pixels = value = failure = None
+        value = failure = None
         try:
             value = msgspec.Raw(msgspec.msgpack.encode(self._run(request)))
             if len(value) > MAX_REPLY_BYTES - 64:
@@ -249,7 +250,7 @@ class _Channel:
             value, failure = None, (type(error).__name__, text)
         if os.getpid() != self._pid:
             os._exit(0)  # a forked child has returned from the application's code
-        retained = self._pixels is not None and self._pixels() is not None
+        retained = self._pixels() is not None
         send_message(self._socket, msgspec.msgpack.encode(WorkerReply(value, failure, retained)))
 
     def _run(self, request: memoryview) -> Any:
@@ -265,7 +266,7 @@ class _Channel:
             return argument
         assert self._buffer is not None
         # All views refer to this array, so it lives as long as any of them.
-        pixels = None if self._pixels is None else self._pixels()
+        pixels = self._pixels()
         if pixels is None:
             pixels = np.frombuffer(self._buffer, np.uint8)
             self._pixels = weakref.ref(pixels)

@@ -18,7 +18,7 @@ from edgesdk.config import ApplicationConfig
 from edgesdk.durations import parse_size
 from edgesdk.errors import ConfigError, EdgeError, GraphError
 from edgesdk.isolation.graphs import BuildRequest, DescribedApplication, DescribedGraph
-from edgesdk.isolation.process import ApplicationFailed, WorkerProcess
+from edgesdk.isolation.process import ApplicationFailed, ApplicationProcess
 from edgesdk.snapshot import ApplicationHealth, ApplicationState
 
 log = logging.getLogger(__name__)
@@ -93,10 +93,10 @@ class WorkerSupervisor:
         self._starting = threading.Lock()
         self._closed = threading.Event()
         self._graphs: dict[BuildRequest, DescribedGraph] = {}
-        self._workers: set[WorkerProcess] = set()
-        self._active: WorkerProcess | None = None
-        self._spare: WorkerProcess | None = None
-        self._builder: WorkerProcess | None = None
+        self._workers: set[ApplicationProcess] = set()
+        self._active: ApplicationProcess | None = None
+        self._spare: ApplicationProcess | None = None
+        self._builder: ApplicationProcess | None = None
         self._policy = RestartPolicy()
         self._restart_at = 0.0
         self._state: ApplicationState = "running"
@@ -120,7 +120,7 @@ class WorkerSupervisor:
         return self._closed.is_set()
 
     @property
-    def active(self) -> WorkerProcess | None:
+    def active(self) -> ApplicationProcess | None:
         """Returns the running worker, without starting one."""
         worker = self._active
         return None if worker is None or worker.reason else worker
@@ -156,7 +156,7 @@ class WorkerSupervisor:
             self._graphs[request] = self._read(reply, DescribedGraph)
         return self._graphs[request]
 
-    def worker(self) -> WorkerProcess:
+    def worker(self) -> ApplicationProcess:
         """Returns the running worker, after waiting for a restart if necessary.
 
         Raises ApplicationFailed if the application is quarantined or closed.
@@ -194,32 +194,32 @@ class WorkerSupervisor:
                 self._state, self._policy = "running", RestartPolicy()
                 log.warning("application %s: its quarantine is lifted", self.name)
 
-    def close(self) -> list[WorkerProcess]:
+    def close(self) -> list[ApplicationProcess]:
         """Stops all workers, and returns them for waiting."""
         self._closed.set()
         return self._stop_all()
 
-    def _stop_all(self) -> list[WorkerProcess]:
+    def _stop_all(self) -> list[ApplicationProcess]:
         with self._lock:
             workers, self._active, self._spare = list(self._workers), None, None
         for worker in workers:
             worker.stop()
         return workers
 
-    def _spawn(self) -> WorkerProcess:
+    def _spawn(self) -> ApplicationProcess:
         with self._lock:
             if self.is_closed:
                 raise ApplicationFailed("the application was stopped")
             try:
                 load = self.name, self._address, os.getcwd(), sys.path, list(self._graphs)
                 memory = self.limits.memory
-                worker = WorkerProcess(self._forks, self.name, memory, load, self._ended)
+                worker = ApplicationProcess(self._forks, self.name, memory, load, self._ended)
             except OSError as error:
                 raise ApplicationFailed(f"cannot start a worker: {error}") from None
             self._workers.add(worker)
         return worker
 
-    def _load(self, worker: WorkerProcess) -> tuple[WorkerProcess, Any]:
+    def _load(self, worker: ApplicationProcess) -> tuple[ApplicationProcess, Any]:
         try:
             return worker, worker.loaded(self.limits.start_s)
         except BaseException:
@@ -249,14 +249,14 @@ class WorkerSupervisor:
             self._restarts += self._state == "restarting"
             self._active, self._state = worker, "running"
 
-    def _ended(self, worker: WorkerProcess) -> None:
+    def _ended(self, worker: ApplicationProcess) -> None:
         with self._lock:
             self._workers.discard(worker)
         if worker is self._active and self.is_installed:
             with contextlib.suppress(ApplicationFailed):
                 self.worker()
 
-    def _note_end(self, worker: WorkerProcess | None) -> None:
+    def _note_end(self, worker: ApplicationProcess | None) -> None:
         if worker is not None:
             self._active = None
             self._failed(worker.suspect, f"its worker {worker.reason}")

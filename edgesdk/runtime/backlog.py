@@ -14,7 +14,7 @@ from edgesdk.snapshot import ApplicationHealth, ApplicationState
 MAX_BACKLOG = 32
 """Frames per application and camera that hold no pixels, or that peers may take."""
 # Frames with pixels, beyond the camera's queue: the one that runs, and a burst from the ring.
-_EXTRA_FRAMES = 5
+_EXTRA_FRAMES = 7
 _STALLED_NS = 3_000_000_000
 _RECENT_NS = 5_000_000_000
 _FAILING_CALLS = 5

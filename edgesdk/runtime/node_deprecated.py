@@ -56,7 +56,8 @@ class DeprecatedNodeMembers:
     def install(self, blueprint: NodeSpec, plan: ExecutionPlan) -> frozenset[str]:
         """Lets peers call the custom operators of *blueprint* and its *plan*; returns their ids."""
         deprecated.warn("Node.install")
-        return cast("Node", self)._install(blueprint, plan)
+        node = cast("Node", self)
+        return node.inference.operator_registry.add(node._offered(blueprint, plan))
 
     def resume(self) -> None:
         """Makes ``wait`` block again after all cameras had ended."""

@@ -26,6 +26,7 @@ from edgesdk.isolation.proxies import WorkerOperator
 from edgesdk.models.wire import travels
 from edgesdk.runtime.executor import Executor
 from edgesdk.runtime.operator_threads import UserOperatorRunner as UserOperatorRunner
+from edgesdk.runtime.operator_threads import run_call as run_call
 from edgesdk.runtime.pipeline_stages import thread_of
 from edgesdk.runtime.request import Execution, OperatorCall, Outcome, version_of
 

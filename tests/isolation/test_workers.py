@@ -325,7 +325,7 @@ def work({"state, " if stateful else ""}frame) -> edge.Measurement:
         assert bench.next("bad", "dropped", count=20)["reason"] == "backlog"
         bench.next("good", count=5)
         counts = bench.node.summary().applications["bad"].cameras["door"].frames
-        assert counts.passed - counts.dropped <= 7
+        assert counts.passed - counts.dropped <= 9
         wait_for(lambda: bench.node.health()["bad"].state == "stalled")
         assert bench.node.health()["bad"].operator.startswith("work (")
         assert preview.latest() is not None
