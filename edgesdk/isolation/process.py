@@ -10,6 +10,7 @@ import os
 import pickle
 import signal
 import socket
+import struct
 import threading
 import time
 import weakref
@@ -31,7 +32,6 @@ from edgesdk.isolation.protocol import (
     MAX_REPLY_BYTES,
     MAX_TEXT,
     ObjectHandle,
-    SharedFrame,
     WorkerEnded,
     WorkerEvent,
     WorkerLog,
@@ -59,13 +59,25 @@ class _Channel:
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
+        self._seconds: float | None = None
+        connection.setblocking(True)
         self.buffer: mmap.mmap | None = None
         self._holds: list[int] = []
         weakref.finalize(self, connection.close)
 
-    def share(self, arguments: list[Any]) -> int | None:
-        """Copies the frames among *arguments* to the buffer, and replaces them by their locations.
-        Returns the descriptor of a new buffer, which the caller sends and closes."""
+    def limit(self, seconds: float | None) -> None:
+        """Limits each wait of the socket, which then raises BlockingIOError. Unlike ``settimeout``,
+        this costs no system calls while the limit stays the same."""
+        if seconds != self._seconds:
+            self._seconds = seconds
+            whole, part = divmod(0 if seconds is None else max(1, round(seconds * 1e6)), 1_000_000)
+            for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+                self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
+
+    def share(self, arguments: list[Any], frames: dict[int, tuple[Any, ...]]) -> int | None:
+        """Copies the frames among *arguments* to the buffer, and moves them to *frames* as the
+        fields of a SharedFrame, by position. Returns the descriptor of a new buffer, which the
+        caller sends and closes."""
         views = [(i, one) for i, one in enumerate(arguments) if isinstance(one, FrameView)]
         if not views:
             return None
@@ -85,7 +97,8 @@ class _Channel:
                     layouts[token] += ((size, plane.shape),)
                     copies.append((size, plane))
                     size += -(-plane.size // 64) * 64
-            arguments[position] = SharedFrame(token, layouts[token], yuv, view.colour, view.box)
+            arguments[position] = None
+            frames[position] = token, layouts[token], yuv, view.colour, view.box
         descriptor = None
         if self.buffer is None or len(self.buffer) < size:
             descriptor = self._allocate(max(size, 1))
@@ -147,7 +160,7 @@ class ApplicationProcess:
             self._control.settimeout(_END_S)
             self._control.send(msgspec.msgpack.encode(WorkerSettings(memory, os.getpid())))
             self._loading = self._connect()
-            send_message(self._loading.socket, pickle.dumps(("load", load, ())))
+            send_message(self._loading.socket, pickle.dumps(("load", list(load), {}, ())))
             self._keeper = forks.start(f"application {name}", "", streams=(theirs.fileno(), 1, 2))
             on_error.pop_all()
         threading.Thread(target=self._listen, name=f"worker-{name}", daemon=True).start()
@@ -224,13 +237,15 @@ class ApplicationProcess:
         return channel
 
     def _send(self, channel: _Channel, method: str, arguments: list[Any]) -> None:
-        descriptor = channel.share(arguments)
+        frames: dict[int, tuple[Any, ...]] = {}  # plain tuples, because classes are slow to pickle
+        descriptor = channel.share(arguments, frames)
         try:
             released = []
-            with contextlib.suppress(IndexError):
-                while True:
+            with self._lock:
+                while self._released:
                     released.append(self._released.popleft())
-            send_message(channel.socket, pickle.dumps((method, arguments, released)), descriptor)
+            request = pickle.dumps((method, arguments, frames, released))
+            send_message(channel.socket, request, descriptor)
         finally:
             if descriptor is not None:
                 os.close(descriptor)
@@ -245,12 +260,12 @@ class ApplicationProcess:
     ) -> Any:
         until = None if seconds is None else time.monotonic() + seconds
         try:
-            channel.socket.settimeout(seconds)
+            channel.limit(seconds)
             if request is not None:
                 self._send(channel, *request)
             data = receive_message(channel.socket, limit=MAX_REPLY_BYTES, until=until)
             reply = _replies.decode(data)
-        except TimeoutError:
+        except (TimeoutError, BlockingIOError):
             limit = f"{seconds:.3g} s" + (f" (the setting {setting})" if setting else "")
             self.stop(f"did not return within {limit} and was killed", what)
         except (OSError, EOFError):

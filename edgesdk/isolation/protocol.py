@@ -99,8 +99,8 @@ def receive_message(
 ) -> memoryview:
     """Returns the next message, of which *first* has been read already.
 
-    Raises TimeoutError at *until* (``time.monotonic``), ValueError unless there is exactly one
-    message of at most *limit* bytes, EOFError and OSError.
+    Raises TimeoutError if it is still arriving at *until* (``time.monotonic``), ValueError unless
+    there is exactly one message of at most *limit* bytes, EOFError and OSError.
     """
     data, size = bytearray(first), None
     while True:
@@ -110,8 +110,8 @@ def receive_message(
             raise ValueError(f"a message of {size} bytes, of which {len(data)} arrived")
         if len(data) == size:
             return memoryview(data)[_LENGTH.size :]
-        if until is not None:
-            channel.settimeout(max(until - time.monotonic(), 1e-6))
+        if data and until is not None and time.monotonic() > until:
+            raise TimeoutError
         part = channel.recv(_FIRST_READ if size is None else min(size - len(data), 1 << 20))
         if not part:
             raise EOFError

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
 from edgesdk.errors import EdgeError, SinkError, UsageError
+from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import OperatorProxy, Step
 from edgesdk.isolation.graphs import CodeAddress, DescribedOperator, DescribedWriter
 from edgesdk.isolation.process import ApplicationFailed, ApplicationProcess
@@ -27,6 +30,7 @@ log = logging.getLogger(__name__)
 _HAND_OVER_S = 4.0
 _ABORT_S = 0.2
 _Report = tuple[list[int], dict[int, str], tuple[str, float] | None]
+_fields = attrgetter(*(field.name for field in dataclasses.fields(FrameInfo)))
 _numbers = itertools.count(-1, -1)
 
 
@@ -89,7 +93,13 @@ class WorkerStep:
             if allowed > seconds:
                 seconds, setting = allowed, "start_timeout"
         result = worker.call(
-            self._where, "step", self._number, info, *values, seconds=seconds, setting=setting
+            self._where,
+            "step",
+            self._number,
+            _fields(info),
+            *values,
+            seconds=seconds,
+            setting=setting,
         )
         if is_first:
             firsts[source] = max(firsts.get(source, 0.0), time.monotonic() - began)

@@ -82,6 +82,8 @@ class _Code:
     def __init__(self) -> None:
         self.kept: dict[int, Any] = {}
         """The agent's steps (negative numbers), and values that it has handles to."""
+        self.shares_frames = False
+        """Whether several custom operators read the same frame."""
         self._numbers = itertools.count(1)
         self._application: Application[Any] | None = None
         self._built: dict[BuildRequest, BuiltApplication] = {}
@@ -117,8 +119,8 @@ class _Code:
             raise GraphError(_CHANGED)
         self.kept[step] = CustomStep(nodes[0].custom, params)
 
-    def step(self, step: int, info: FrameInfo, *values: Any) -> PackedValue:
-        value = self.kept[step].step(*values, info)
+    def step(self, step: int, info: tuple[Any, ...], *values: Any) -> PackedValue:
+        value = self.kept[step].step(*values, FrameInfo(*info))
         packed = pack_value(value, next(self._numbers))
         if packed.handle:
             self.kept[packed.handle] = value
@@ -199,7 +201,10 @@ class _Code:
                 application = self._application
                 assert application is not None
                 application.rate, application.keyframes = request.rate, request.keyframes
-                self._built[request] = application.build(request.camera)
+                built = self._built[request] = application.build(request.camera)
+                custom = [node for node in graphs.nodes_of(built) if node.custom is not None]
+                readers = sum(any(i.gives == "frames" for i in node.inputs) for node in custom)
+                self.shares_frames |= readers > 1
             return self._built[request]
 
 
@@ -254,16 +259,17 @@ class _Channel:
         send_message(self._socket, msgspec.msgpack.encode(WorkerReply(value, failure, retained)))
 
     def _run(self, request: memoryview) -> Any:
-        method, arguments, released = pickle.loads(request)  # noqa: S301  # from the agent
+        method, arguments, frames, released = pickle.loads(request)  # noqa: S301  # from the agent
         for number in released:
             self._code.kept.pop(number, None)
-        return getattr(self._code, method)(*map(self._resolve, arguments))
+        for position, argument in enumerate(arguments):
+            if position in frames:
+                arguments[position] = self._view(SharedFrame(*frames[position]))
+            elif isinstance(argument, ObjectHandle):
+                arguments[position] = self._code.kept[argument.number]
+        return getattr(self._code, method)(*arguments)
 
-    def _resolve(self, argument: Any) -> Any:
-        if isinstance(argument, ObjectHandle):
-            return self._code.kept[argument.number]
-        if not isinstance(argument, SharedFrame):
-            return argument
+    def _view(self, frame: SharedFrame) -> FrameView:
         assert self._buffer is not None
         # All views refer to this array, so it lives as long as any of them.
         pixels = self._pixels()
@@ -271,13 +277,15 @@ class _Channel:
             pixels = np.frombuffer(self._buffer, np.uint8)
             self._pixels = weakref.ref(pixels)
         planes: list[Any] = [
-            np.ndarray(shape, np.uint8, pixels, offset) for offset, shape in argument.planes
+            np.ndarray(shape, np.uint8, pixels, offset) for offset, shape in frame.planes
         ]
         if len(planes) == 1:
-            return FrameView(planes[0], argument.colour, argument.box)
-        image = _SharedPlanes(planes[0], planes[1], planes[2], *argument.yuv)
-        image.token = argument.token
-        return FrameView.of_planes(image).with_box(argument.box)
+            return FrameView(planes[0], frame.colour, frame.box)
+        kind = _SharedPlanes if self._code.shares_frames else YuvImage
+        image = kind(planes[0], planes[1], planes[2], *frame.yuv)
+        if isinstance(image, _SharedPlanes):
+            image.token = frame.token
+        return FrameView.of_planes(image).with_box(frame.box)
 
 
 class _ForwardedLog(logging.Handler):

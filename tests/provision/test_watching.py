@@ -82,3 +82,20 @@ def test_what_a_machine_cannot_do_moves_with_its_state_and_a_slow_camera_moves_n
 def _apart(where):
     """The operators that need three times what was planned are on a machine each."""
     return where["busy/a"] != where["busy/b"]
+
+
+def test_an_application_that_crashes_is_reported_and_stays_where_it_is(tmp_path):
+    crashing = "import os\n" + APPLICATION.replace("end = time.thread_time() + 0.05", "os._exit(1)")
+    (tmp_path / "apps.py").write_text(crashing)
+    (tmp_path / "fleet.toml").write_text(FLEET)
+    provider = LocalProcesses(tmp_path / "agents", {"box": 2})
+    told = []
+    try:
+        live = managed(tmp_path / "fleet.toml", provider, told=told.append, warm_s=0.0)
+        step_until(live, lambda: any("busy is quarantined" in words for words in told))
+        assert live.rates[0].cause == "outside"
+        assert (live.observer.measured[:2] == live.observer.planned[:2]).all()
+        assert (len(live.machines), live.migrations) == (1, 0)
+    finally:
+        print(*told, sep="\n")
+        provider.close()

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from edgesdk.snapshot import PoolView
+from edgesdk.snapshot import ApplicationHealth, PoolView
 from tests.waiting import PATIENCE
 
 
@@ -132,3 +132,18 @@ def test_a_request_head_without_end_is_refused(server):
     with socket.create_connection(("127.0.0.1", port), 5) as greedy:
         greedy.sendall(b"GET / HTTP/1.1\r\nX: " + b"x" * 100_000)
         assert greedy.recv(100).startswith(b"HTTP/1.1 400")
+
+
+def test_a_faulty_application_is_named_with_its_operator(server, scene, monkeypatch):
+    bad = ApplicationHealth(state="stalled", operator="upload (bad.py:9)", error="it hangs")
+    healthy, said = scene.snapshot(), "application bad is stalled: upload (bad.py:9): it hangs"
+    now = msgspec.structs.replace(healthy, health={"bad": bad, "good": ApplicationHealth()})
+    monkeypatch.setattr(scene, "snapshot", lambda: now)
+    answer = get(server, "/readyz")
+    assert (answer.status_code, answer.json()["degraded"]) == (200, [said])
+    assert get(server, "/cameras").json()["health"]["bad"]["state"] == "stalled"
+    assert 'problem{app="bad",operator="upload (bad.py:9)"' in get(server, "/metrics").text
+    now = msgspec.structs.replace(healthy, health={"bad": bad})
+    answer = get(server, "/readyz")
+    assert answer.status_code == 503
+    assert said in answer.json()["not_ready"]
