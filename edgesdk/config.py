@@ -198,7 +198,8 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         app: ``"FILE.py:NAME"`` or ``"package.module:NAME"``.
         cameras: Names of the cameras that it runs on. Default: all.
-        where: Instead of ``cameras``: a SELECT that names them. An agent runs it every 30 s.
+        where: Instead of ``cameras``: an SQL condition on the cameras, or a SELECT that names
+            them. An agent runs it every 30 s.
         deadline: Time from capture to result, such as ``"500ms"``.
         weight: Its share of the accelerators under overload, relative to other applications.
         exact: Offload raw frames only, and only to peers with the same variant and runtime.

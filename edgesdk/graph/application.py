@@ -23,7 +23,7 @@ from typing import Any, Generic, TypeVar, overload
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode
-from edgesdk.graph.place import Place, did_you_mean, mistake, said_by
+from edgesdk.graph.place import Place, did_you_mean, mistake, module_location, said_by
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
 
@@ -409,17 +409,19 @@ def _look_first_in(directory: str) -> None:
     """Puts *directory* first on the import path and unloads other applications' modules with
     conflicting names: two programs may both have a ``tools.py``.
     """
+    _folders.add(directory)
+    # Located before the path changes, because namespace packages follow it.
+    files = {name: module_location(module) for name, module in list(sys.modules.items())}
     if directory in sys.path:
         sys.path.remove(directory)
     sys.path.insert(0, directory)
-    for name, module in list(sys.modules.items()):
-        file = getattr(module, "__file__", None) or ""
-        theirs = any(file.startswith(other + os.sep) for other in _folders - {directory})
-        if theirs and not file.startswith(directory + os.sep):
+    for name, file in files.items():
+        # The innermost folder: a node's state, with uploaded programs, may be beside its own.
+        home = max((one for one in _folders if file.startswith(one + os.sep)), key=len, default="")
+        if home not in ("", directory):
             own = os.path.join(directory, name.partition(".")[0])
-            if os.path.exists(f"{own}.py") or os.path.isdir(own):
-                del sys.modules[name]
-    _folders.add(directory)
+            if not file.startswith(own) and (os.path.exists(f"{own}.py") or os.path.isdir(own)):
+                sys.modules.pop(name, None)
 
 
 class _AsItIs(SourceFileLoader):
