@@ -6,10 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from edgesdk.config import Config, parse_config
+from edgesdk.graph import FrameInfo, FrameView
 from edgesdk.runtime import Node
+from edgesdk.runtime.request import OperatorCall
 
 SOURCE = """
 import edgesdk as edge
@@ -104,3 +107,20 @@ def test_a_node_alone_installs_nothing(folder: Path) -> None:
     with standing(config(folder, ["one"], cameras=["door"])) as node:
         assert operator_registry(node) == {}
         assert node.inference.operator_registry.executors == {}
+
+
+def test_calls_from_peers_reach_the_current_worker_of_an_isolated_application(folder: Path) -> None:
+    text = '[apps.one]\napp = "one.py:app"\nisolation = "process"\n'
+    isolated, file = parse_config(text, directory=folder), folder / "one.py"
+    view = FrameView(np.zeros((64, 96, 3), np.uint8), box=(0, 0, 10, 20))
+    call = OperatorCall((view,), FrameInfo(1, 1, 1, 1, 96, 64))
+    with standing(isolated, member=Placer()) as node:
+        pids = set()
+        for _ in range(2):
+            operator = node.inference.operator_registry.find(operator_registry(node)["one"])
+            assert operator is not None
+            assert operator.infer([call])[0].fields == {"of": [20, 10, 3]}
+            pids.add(node.health()["one"].pid)
+            file.write_text(f"{file.read_text()}\n# edited")
+            node.apply(isolated)
+        assert len(pids) == 2
