@@ -43,17 +43,18 @@ ALLOWED = {
     "sinks": BASE,
     "programs": BASE | {"graph"},
     "camera": BASE,
+    "isolation": BASE | {"capture", "config", "graph", "inference", "sinks", "snapshot"},
     "scripts": BASE | {"camera", "capture", "graph", "inference"},
     "backends": BASE | {"inference", "models"},
     "runtime": BASE
     | {"balance", "capture", "models", "inference", "graph", "sinks", "config", "log", "snapshot"}
-    | {"identity"},
+    | {"identity", "isolation"},
     "web": BASE | {"snapshot", "listen", "sensors"},
     "balance": {"errors", "core"},
     "planner": BASE,
     "provision": BASE
     | {"capture", "cluster", "config", "listen", "planner", "runtime", "sinks"}
-    | {"graph", "host", "models", "profiling"},
+    | {"graph", "host", "models", "profiling", "snapshot"},
     "profiling": BASE | {"capture", "config", "graph", "inference", "models", "planner", "runtime"},
     "sim": {"errors", "core", "balance", "planner"},
     "cluster": BASE
@@ -62,7 +63,7 @@ ALLOWED = {
     "integrations": BASE
     | {"capture", "config", "graph", "models", "runtime", "snapshot"}
     | {"cluster"},
-    "history": BASE | {"capture", "config", "graph", "models", "runtime", "sinks"},
+    "history": BASE | {"capture", "config", "graph", "isolation", "models", "runtime", "sinks"},
     "portal": BASE
     | {"capture", "graph", "inference", "models"}
     | {"cluster", "planner", "programs", "provision", "scripts", "web"}
@@ -71,7 +72,7 @@ ALLOWED = {
     "deployment": BASE
     | {"capture", "cluster", "config", "graph", "history", "models", "runtime", "snapshot"},
     "assembly": BASE
-    | {"capture", "deployment", "inference"}
+    | {"capture", "deployment", "inference", "isolation"}
     | {
         "cluster",
         "config",

@@ -15,6 +15,7 @@ from edgesdk.assembly.member import node_credentials
 from edgesdk.config import Config, load_config
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
+from edgesdk.isolation.applications import ApplicationWorkers
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.node_spec import cache_directory, node_name, resolve, state_directory
 
@@ -110,11 +111,11 @@ def _check_application(
         from edgesdk.history.criteria import choose_cameras
 
         config = with_cameras(config, choose_cameras(config, {}, strict=True))
-    spec = resolve(config, standing=True)
-    (placement,) = spec.placements
-    # Without a camera here, it is still installed for peers and for cameras that come later.
-    pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
-    plan = compile_applications(pairs, registry.resolve)
+    with ApplicationWorkers() as workers:
+        (placement,) = resolve(config, standing=True, workers=workers).placements
+        # Without a camera here, it is still installed for peers and for cameras that come later.
+        pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
+        plan = compile_applications(pairs, registry.resolve)
     used = [one.model for one in plan.operators if isinstance(one.model, ModelCard)]
     return list(placement.cameras), used
 

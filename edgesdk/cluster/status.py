@@ -18,6 +18,7 @@ import msgspec
 from edgesdk.cluster.discovery import Address, format_address, parse_address
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, proportional_bytes
+from edgesdk.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
     from edgesdk.snapshot import NodeSnapshot
@@ -136,6 +137,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     operators that it can run for nodes with the same operator. *programs* is true if administrators
     may deploy programs to it. *control_bytes* counts messages in both directions since the start,
     including protocol overhead. *goodput* is ok / (passed - open), or None if no frame has ended.
+    *health* is the state of each application's own code.
     """
 
     schema: Literal[1] = 1
@@ -162,6 +164,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     view: list[int] = []
     control_bytes: Count = 0
     refused_messages: Count = 0
+    health: dict[str, ApplicationHealth] = {}
 
 
 class SilentMember(msgspec.Struct, frozen=True, kw_only=True):
