@@ -93,6 +93,7 @@ def test_an_application_that_crashes_is_reported_and_stays_where_it_is(tmp_path)
     try:
         live = managed(tmp_path / "fleet.toml", provider, told=told.append, warm_s=0.0)
         step_until(live, lambda: any("busy is quarantined" in words for words in told))
+        step_until(live, lambda: 0 in live.rates)
         assert live.rates[0].cause == "outside"
         assert (live.observer.measured[:2] == live.observer.planned[:2]).all()
         assert (len(live.machines), live.migrations) == (1, 0)
