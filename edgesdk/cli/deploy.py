@@ -38,6 +38,8 @@ def deploy(
     name: Annotated[
         str | None, Option("--name", metavar="NAME", help="Deploy under another name.")
     ] = None,
+    memory: Annotated[str | None, Option(metavar="SIZE", help="Worker's memory limit.")] = None,
+    timeout: Annotated[float | None, duration_option(help="Limit of one operator call.")] = None,
     rollback: Annotated[bool, Option("--rollback", help="Return to the previous version.")] = False,
     watch: Annotated[
         float, duration_option(least=0, help="Longest time to check the first frames on each node.")
@@ -58,8 +60,8 @@ def deploy(
       edgesdk deploy people.py:people --cameras 'door*' --bundle operator.bundle
       edgesdk deploy --rollback people
     """
-    if rollback and (cameras or where or name):
-        raise UsageError("--rollback restores the cameras too: omit --cameras, --where and --name")
+    if rollback and (cameras or where or name or memory or timeout):
+        raise UsageError("--rollback restores the cameras and limits too; give only the name")
     cluster = deployment.connect(bundle, peer)
     if rollback:
         report = deployment.rollback(cluster, app, watch=watch, on_node=_show)
@@ -70,6 +72,8 @@ def deploy(
             cameras=cameras or (),
             where=where,
             name=name,
+            memory=memory,
+            timeout=timeout,
             watch=watch,
             allow_empty=allow_empty,
             on_node=_show,
@@ -139,11 +143,7 @@ def _list(notes: Mapping[str, str]) -> None:
 
 
 def _show(one: deployment.NodeOutcome) -> None:
-    runs = f"runs {one.version[:12]} on {', '.join(one.cameras) or 'no camera'}"
-    if not one.cameras and one.state in ("failed", "not attempted"):
-        runs = f"runs {one.version[:12]}"
-    parts = (one.state, runs if one.version else "", one.detail)
-    print(f"{one.node}: {'; '.join(filter(None, parts))}", file=sys.stderr, flush=True)
+    print(one, file=sys.stderr, flush=True)
 
 
 def _finish(report: deployment.DeploymentReport, as_json: bool) -> None:

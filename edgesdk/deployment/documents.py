@@ -90,6 +90,12 @@ class NodeOutcome(msgspec.Struct, frozen=True, kw_only=True):
     verified: bool = False
     detail: str = ""
 
+    def __str__(self) -> str:
+        runs = self.version and f"runs {self.version[:12]}"
+        if runs and (self.cameras or self.state in ("updated", "unchanged")):
+            runs += f" on {', '.join(self.cameras) or 'no camera'}"
+        return f"{self.node}: {'; '.join(filter(None, (self.state, runs, self.detail)))}"
+
 
 class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
     """The output of ``edgesdk deploy --json`` and ``edgesdk undeploy --json``.

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.config import Duration
 from edgesdk.deployment.cameras import NodeCameras
 from edgesdk.deployment.documents import ApplicationStatus, NodeOutcome, OutcomeState
 from edgesdk.deployment.health import (
@@ -242,9 +243,9 @@ class ReleaseInstaller:
                 del self._active[app]
             return
         patterns = selected if release.where else release.patterns
-        self._agent.deploy(
-            app, DeployedApplication(self._programs.address(release.address), patterns)
-        )
+        address = self._programs.address(release.address)
+        timeout = None if release.timeout_ns is None else Duration(release.timeout_ns)
+        self._agent.deploy(app, DeployedApplication(address, patterns, release.memory, timeout))
         self._active[app] = release, selected
 
     def _note_failure(

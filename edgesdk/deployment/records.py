@@ -44,6 +44,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         cameras: Patterns of camera names. If empty, *declared* applies.
         where: A query that the cameras must satisfy too.
         declared: The patterns in the application's code.
+        memory: The limit of its worker, such as ``"4GB"``; None for the default.
+        timeout_ns: The limit of one operator call; None for the default.
     """
 
     version: Digest
@@ -52,6 +54,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     cameras: Patterns = ()
     where: Where = ""
     declared: Patterns = ("*",)
+    memory: Annotated[str, Meta(max_length=100)] | None = None
+    timeout_ns: Annotated[int, Meta(gt=0)] | None = None
 
     @property
     def patterns(self) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ from edgesdk.deployment.health import WATCH_S
 from edgesdk.deployment.packing import pack_application
 from edgesdk.deployment.records import DeploymentRecord, Release, converted, sign
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
+from edgesdk.durations import SIZE_FORM, parse_size
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.runtime.programs import PackedProgram, upload_program
 
@@ -29,6 +30,7 @@ Command = Literal["deploy", "deploy --rollback", "undeploy"]
 OnNode = Callable[[NodeOutcome], object]
 
 _REQUEST_S = 20.0
+_MAX_TIMEOUT_S = 86400.0
 _TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
 _ORIGINS = {"configuration": "its configuration", "manage": "an assignment of edgesdk manage"}
@@ -41,6 +43,8 @@ def deploy(
     cameras: Sequence[str] = (),
     where: str = "",
     name: str | None = None,
+    memory: str | None = None,
+    timeout: float | None = None,
     watch: float = WATCH_S,
     allow_empty: bool = False,
     on_node: OnNode = lambda outcome: None,
@@ -54,6 +58,9 @@ def deploy(
             selection, and a new application gets the cameras that its code names, or all.
         where: A condition or a SELECT that the cameras must satisfy.
         name: The application's name in results. Default: the name in its code.
+        memory: The memory limit of its worker, such as ``"4GB"``.
+        timeout: The time limit of one operator call, in seconds. An update keeps both limits
+            unless they are given.
         watch: The longest time in seconds to watch the first frames on each node.
         allow_empty: Deploy even if no camera matches yet.
         on_node: Called with each node's outcome as soon as it is known.
@@ -65,7 +72,8 @@ def deploy(
         EdgeError: The arguments or the application are invalid, or no node can take it. No node
             was changed.
     """
-    patterns, packed = patterns_of(cameras), pack_application(app)
+    patterns, limits = patterns_of(cameras), _limits(memory, timeout)
+    packed = pack_application(app)
     name = _checked_name(packed.name if name is None else name)
     rollout = _Rollout(cluster, "deploy", name, on_node)
     rollout.check_name_is_free()
@@ -73,14 +81,17 @@ def deploy(
     earlier = record.current or (record.pins[-1].release if record.pins else None)
     if earlier is not None and not patterns and not where:
         patterns, where = earlier.cameras, earlier.where
+    if earlier is not None:
+        limits = {"memory": earlier.memory, "timeout_ns": earlier.timeout_ns} | limits
     program = packed.program
     fields = {"version": program.sha256, "size": len(program.data), "address": program.address}
     try:
         release = msgspec.convert(
-            {**fields, "cameras": patterns, "where": where, "declared": packed.patterns}, Release
+            {**fields, **limits, "cameras": patterns, "where": where, "declared": packed.patterns},
+            Release,
         )
     except msgspec.ValidationError as error:
-        raise UsageError(f"the selection of cameras is too long: {error}") from None
+        raise UsageError(f"an option is too long: {error}") from None
     # An empty selection is probably a typo, unless it is in force or offline nodes may match it.
     if earlier is None:
         allow_empty |= any(why != TOO_OLD for why in rollout.survey.missing.values())
@@ -123,6 +134,26 @@ def undeploy(
     rollout = _Rollout(cluster, "undeploy", _checked_name(name), on_node)
     rollout.check_is_deployed()
     return rollout.remove()
+
+
+def _limits(memory: str | None, timeout: float | None) -> dict[str, object]:
+    """Returns the given limits as fields of a release. Raises UsageError."""
+    limits: dict[str, object] = {}
+    if memory is not None:
+        try:
+            parse_size(memory)
+        except ValueError:
+            raise UsageError(f"--memory is {memory!r:.80}; expected {SIZE_FORM}") from None
+        limits["memory"] = memory
+    if timeout is not None:
+        if not 0.001 <= timeout <= _MAX_TIMEOUT_S:
+            raise UsageError(f"--timeout is {timeout:g} s; expected 1ms to 1d")
+        limits["timeout_ns"] = round(timeout * 1e9)
+    return limits
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def _checked_name(name: str) -> str:
@@ -175,7 +206,7 @@ class _Rollout:
     ) -> DeploymentReport:
         """Brings each node to *release*, until one fails."""
         if not 0 <= watch <= MAX_WATCH_S:
-            raise UsageError(f"watch is {watch}; expected 0 to {MAX_WATCH_S:g} seconds")
+            raise UsageError(f"--watch is {watch}; expected 0 to {MAX_WATCH_S:g} seconds")
         waiting = self._targets(release, allow_empty)
         record = self.record.begun(time.time_ns() // 1_000_000)
         while waiting:
@@ -287,7 +318,8 @@ class _Rollout:
             )
         if complete and release is not None:
             done = [self._outcomes[node] for node in self._nodes("updated", "unchanged")]
-            summary += f" on {len(done)} nodes and {sum(len(one.cameras) for one in done)} cameras"
+            cameras = sum(len(one.cameras) for one in done)
+            summary += f" on {_counted(len(done), 'node')} and {_counted(cameras, 'camera')}"
         if complete and (offline := self._nodes("offline")):
             summary += f"; offline, and will catch up on returning: {', '.join(offline)}"
         if complete and release is not None and (skipped := self._nodes("refused", "too old")):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
@@ -136,7 +137,8 @@ def find_cameras(
         owners = {row.node for row in rows}
         errors = [reason for node, reason in failures.items() if node in owners]
         if len(errors) == len(owners):
-            raise UsageError(f"--where: {min(errors, key=lacks_results)}")
+            reason = re.sub(r"^[0-9.]+:[0-9]+: ", "", min(errors, key=lacks_results))  # its address
+            raise UsageError(f"--where: {reason}")
         missing |= {n: why for n, why in failures.items() if n in owners and not lacks_results(why)}
         rows = [row for row in rows if row.name in selected.get(row.node, ())]
     return [row for row in rows if matches(row.name, patterns)], missing

@@ -13,7 +13,15 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from edgesdk.capture import parse_source
-from edgesdk.config import ApplicationConfig, CameraConfig, Config, Name, join_paths, read_value
+from edgesdk.config import (
+    ApplicationConfig,
+    CameraConfig,
+    Config,
+    Duration,
+    Name,
+    join_paths,
+    read_value,
+)
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, ProgramError, SinkError, UsageError
 from edgesdk.files import write_atomically
 from edgesdk.graph import Application
@@ -30,7 +38,7 @@ from edgesdk.runtime.operator_state import (
     states_of,
 )
 from edgesdk.runtime.pipeline import FrameHistory
-from edgesdk.runtime.programs import ProgramStore, unload_program, version_of_address
+from edgesdk.runtime.programs import ProgramStore, version_of_address
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.stores import check_document
 from edgesdk.verbs import Verb
@@ -134,10 +142,15 @@ def assigned(config: Config, given: NodeAssignment) -> Config:
 
 
 class DeployedApplication(NamedTuple):
-    """An application's address on this node, and the patterns of its cameras' names."""
+    """An application's address on this node, and the patterns of its cameras' names.
+
+    *memory* and *timeout* are as in ``[apps.NAME]``.
+    """
 
     address: str
     cameras: tuple[str, ...]
+    memory: str | None = None
+    timeout: Duration | None = None
 
 
 def _merged(
@@ -155,7 +168,13 @@ def _merged(
                 f"or run: edgesdk undeploy {name}"
             )
         cameras = (c for c in own.cameras if any(fnmatchcase(c, one) for one in app.cameras))
-        apps[name] = ApplicationConfig(app=app.address, cameras=tuple(cameras), isolation="process")
+        apps[name] = ApplicationConfig(
+            app=app.address,
+            cameras=tuple(cameras),
+            isolation="process",
+            memory=app.memory,
+            timeout=app.timeout,
+        )
     return msgspec.structs.replace(config, apps=apps)
 
 
@@ -389,15 +408,7 @@ class Agent:
             if app is not None:
                 deployed[name] = app
             config = _merged(self.own_config, self._assigned, deployed)
-            is_other = before is None or app is None or before.address != app.address
-            if before is not None and is_other:
-                unload_program(before.address)
-            try:
-                found = self.node.apply(config, keep_quarantine=app != before)
-            except BaseException:
-                if app is not None and is_other:
-                    unload_program(app.address)
-                raise
+            found = self.node.apply(config, keep_quarantine=app != before)
             self._deployed = deployed
             return found
 

@@ -22,7 +22,6 @@ import msgspec
 from edgesdk.errors import ConfigError, ProgramError
 from edgesdk.files import write_atomically
 from edgesdk.graph.application import program_folder
-from edgesdk.graph.place import module_location
 from edgesdk.stores import check_folder, mark_folder
 
 CHUNK_BYTES = 512 << 10
@@ -136,23 +135,6 @@ def version_of_address(address: str) -> str:
     return found[1] if found else ""
 
 
-def unload_program(address: str) -> None:
-    """Removes the modules of the uploaded program at *address* from this process's import system,
-    so that no other version can import them. Objects that are in use keep working."""
-    if not version_of_address(address):
-        return
-    folder = address.rpartition("/")[0]
-    stale = [
-        name
-        for name, module in list(sys.modules.items())
-        if module_location(module).startswith(folder + "/")
-    ]
-    for name in stale:
-        sys.modules.pop(name, None)
-    with suppress(ValueError):
-        sys.path.remove(folder)
-
-
 def unpack_program(data: bytes, folder: Path) -> None:
     """Unpacks the zip *data* into the new *folder*, regular files only, bounded. Raises
     ProgramError, and leaves nothing then."""
@@ -264,7 +246,7 @@ class ProgramStore:
 
     def shortened(self, message: str) -> str:
         """Returns *message* with the paths of stored files as their authors know them."""
-        return re.sub(rf"[^\s(]*{re.escape(self._folder.name)}/[0-9a-f]{{64}}/", "", message)
+        return re.sub(rf"[^\s(\"']*{re.escape(self._folder.name)}/[0-9a-f]{{64}}/", "", message)
 
     def _archive(self, digest: str) -> Path:
         return self._folder / f".{digest}.zip"
