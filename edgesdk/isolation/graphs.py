@@ -106,6 +106,12 @@ class DescribedGraph(msgspec.Struct, frozen=True):
     sinks: Annotated[list[_Sink], msgspec.Meta(max_length=_MAX_PARTS)]
 
     @property
+    def frame_readers(self) -> int:
+        """Returns how many custom operators read frames."""
+        custom = [node for node in self.nodes if node.custom is not None]
+        return sum(any(self.nodes[i].gives == "frames" for i in node.inputs) for node in custom)
+
+    @property
     def has_code(self) -> bool:
         """Returns whether running the graph needs a worker."""
         return any(n.custom for n in self.nodes) or any(sink.code for sink in self.sinks)

@@ -1,16 +1,13 @@
-"""Holds the agent's side of one worker process: calls, shared frames and events."""
+"""Holds the agent's side of one worker process: its calls and events."""
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import logging
-import mmap
 import os
 import pickle
 import signal
 import socket
-import struct
 import threading
 import time
 import weakref
@@ -19,14 +16,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from edgesdk import errors
 from edgesdk.capture.fork_server import ForkServer
-from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import EdgeError, GraphError
-from edgesdk.graph.frames import FrameView
 from edgesdk.inference.host import helpers
+from edgesdk.isolation.channel import WorkerChannel
 from edgesdk.isolation.protocol import (
     MAX_EVENT_BYTES,
     MAX_REPLY_BYTES,
@@ -52,74 +47,6 @@ _events: msgspec.msgpack.Decoder[WorkerEvent] = msgspec.msgpack.Decoder(WorkerEv
 
 class ApplicationFailed(EdgeError):
     """Reports that an application's worker has ended, or that the application is quarantined."""
-
-
-class _Channel:
-    """Connects one thread to the worker, with a shared buffer for its frames."""
-
-    def __init__(self, connection: socket.socket) -> None:
-        self.socket = connection
-        self._seconds: float | None = None
-        connection.setblocking(True)
-        self.buffer: mmap.mmap | None = None
-        self._holds: list[int] = []
-        weakref.finalize(self, connection.close)
-
-    def limit(self, seconds: float | None) -> None:
-        """Limits each wait of the socket, which then raises BlockingIOError. Unlike ``settimeout``,
-        this costs no system calls while the limit stays the same."""
-        if seconds != self._seconds:
-            self._seconds = seconds
-            whole, part = divmod(0 if seconds is None else max(1, round(seconds * 1e6)), 1_000_000)
-            for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-                self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
-
-    def share(self, arguments: list[Any], frames: dict[int, tuple[Any, ...]]) -> int | None:
-        """Copies the frames among *arguments* to the buffer, and moves them to *frames* as the
-        fields of a SharedFrame, by position. Returns the descriptor of a new buffer, which the
-        caller sends and closes."""
-        views = [(i, one) for i, one in enumerate(arguments) if isinstance(one, FrameView)]
-        if not views:
-            return None
-        layouts: dict[int, tuple[tuple[int, tuple[int, ...]], ...]] = {}
-        copies, size = [], 0
-        for position, view in views:
-            source = view.source
-            token = view.serial or -id(source)
-            planes, yuv = [source], (0, 0)
-            if isinstance(source, YuvImage):
-                planes = [source.luma, source.u, source.v]
-                yuv = int(source.colour_space), int(source.colour_range)
-            if token not in layouts:
-                layouts[token] = ()
-                for plane in planes:
-                    assert isinstance(plane, np.ndarray)
-                    layouts[token] += ((size, plane.shape),)
-                    copies.append((size, plane))
-                    size += -(-plane.size // 64) * 64
-            arguments[position] = None
-            frames[position] = token, layouts[token], yuv, view.colour, view.box
-        descriptor = None
-        if self.buffer is None or len(self.buffer) < size:
-            descriptor = self._allocate(max(size, 1))
-        # The previous operator may have had the same frame. An array's id does not prove that.
-        if descriptor is not None or min(layouts) < 0 or self._holds != list(layouts):
-            for offset, plane in copies:
-                np.ndarray(plane.shape, np.uint8, self.buffer, offset)[...] = plane
-            self._holds = list(layouts)
-        return descriptor
-
-    def _allocate(self, size: int) -> int:
-        descriptor = os.memfd_create("edgesdk-frame", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        try:
-            os.ftruncate(descriptor, size)
-            # If the worker could shrink the buffer, the agent's next write would raise SIGBUS.
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
-            self.buffer = mmap.mmap(descriptor, size)
-        except OSError:
-            os.close(descriptor)
-            raise
-        return descriptor
 
 
 class ApplicationProcess:
@@ -149,7 +76,7 @@ class ApplicationProcess:
         self._lock = threading.Lock()
         self._ended = threading.Event()
         self._stopped_at = float("inf")
-        self._channels: weakref.WeakKeyDictionary[threading.Thread, _Channel] = (
+        self._channels: weakref.WeakKeyDictionary[threading.Thread, WorkerChannel] = (
             weakref.WeakKeyDictionary()
         )
         self._released: deque[int] = deque()
@@ -171,12 +98,19 @@ class ApplicationProcess:
             return self._exchange(self._loading, None, "", seconds, "start_timeout")
 
     def call(
-        self, what: str, method: str, *arguments: Any, seconds: float | None, setting: str = ""
+        self,
+        what: str,
+        method: str,
+        *arguments: Any,
+        seconds: float | None,
+        setting: str = "",
+        convert: bool = False,
     ) -> Any:
         """Calls *method* of the worker for the operator or sink *what*, and returns its result.
 
         After *seconds*, the limit named *setting*, the worker is killed. Raises ApplicationFailed
-        if it ends, and the error of the application's code as an EdgeError.
+        if it ends, and the error of the application's code as an EdgeError. For *convert*, see
+        :meth:`WorkerChannel.share`.
         """
         if self.reason:
             raise self._failure()
@@ -189,7 +123,7 @@ class ApplicationProcess:
         except OSError as error:
             self.stop(f"does not accept calls ({error})")
             raise self._failure() from None
-        request = method, [self._reference(one) for one in arguments]
+        request = method, [self._reference(one) for one in arguments], convert
         return self._exchange(channel, request, what, seconds, setting)
 
     def value_of(self, result: Any) -> Any:
@@ -228,17 +162,19 @@ class ApplicationProcess:
             raise ApplicationFailed("its input was lost with the application's previous worker")
         return value if number is None else ObjectHandle(number)
 
-    def _connect(self) -> _Channel:
+    def _connect(self) -> WorkerChannel:
         ours, theirs = socket.socketpair()
         with theirs:
-            channel = _Channel(ours)
+            channel = WorkerChannel(ours)
             level = b"%d" % logging.getLogger().level
             socket.send_fds(self._control, [level], [theirs.fileno()])
         return channel
 
-    def _send(self, channel: _Channel, method: str, arguments: list[Any]) -> None:
+    def _send(
+        self, channel: WorkerChannel, method: str, arguments: list[Any], convert: bool
+    ) -> None:
         frames: dict[int, tuple[Any, ...]] = {}  # plain tuples, because classes are slow to pickle
-        descriptor = channel.share(arguments, frames)
+        descriptor = channel.share(arguments, frames, convert=convert)
         try:
             released = []
             with self._lock:
@@ -252,8 +188,8 @@ class ApplicationProcess:
 
     def _exchange(
         self,
-        channel: _Channel,
-        request: tuple[str, list[Any]] | None,
+        channel: WorkerChannel,
+        request: tuple[str, list[Any], bool] | None,
         what: str,
         seconds: float | None,
         setting: str,
@@ -275,7 +211,7 @@ class ApplicationProcess:
             self.stop(f"sent a malformed reply ({error!s:.100})", what)
         else:
             if reply.retained:
-                channel.buffer = None
+                channel.abandon_buffer()
             if reply.error is None:
                 return reply.value
             kind, text = reply.error

@@ -9,6 +9,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -48,6 +49,9 @@ class WorkerOperator(OperatorProxy):
         self.stateful = described.stateful
         self.place = described.place
         self._described = described
+        readers = supervisor.graph(address.build).frame_readers
+        self.is_only_reader = readers == 1 and not any(described.views)
+        """Whether no other code of the application reads its frames, and it reads them as BGR."""
 
     @property
     def announced(self) -> type[Any] | None:
@@ -92,15 +96,8 @@ class WorkerStep:
             allowed = limits.start_s if known is None else min(limits.start_s, 3 * known)
             if allowed > seconds:
                 seconds, setting = allowed, "start_timeout"
-        result = worker.call(
-            self._where,
-            "step",
-            self._number,
-            _fields(info),
-            *values,
-            seconds=seconds,
-            setting=setting,
-        )
+        call = partial(worker.call, self._where, "step", self._number, _fields(info), *values)
+        result = call(seconds=seconds, setting=setting, convert=self._operator.is_only_reader)
         if is_first:
             firsts[source] = max(firsts.get(source, 0.0), time.monotonic() - began)
         return worker.value_of(result)

@@ -87,6 +87,7 @@ class _Code:
         self._numbers = itertools.count(1)
         self._application: Application[Any] | None = None
         self._built: dict[BuildRequest, BuiltApplication] = {}
+        self._described: set[BuildRequest] = set()
         self._callbacks: list[tuple[Any, CodeAddress]] = []
         self._writers: dict[CodeAddress, RecordWriter] = {}
         self._lock = threading.RLock()
@@ -111,12 +112,17 @@ class _Code:
                     self._callbacks.append((function, address))
                     address = next(at for known, at in self._callbacks if known == function)
                 addresses.append(address)
-            return graphs.describe_graph(built, addresses)
+            described = graphs.describe_graph(built, addresses)
+            self.shares_frames |= described.frame_readers > 1
+            self._described.add(request)
+            return described
 
     def start(self, step: int, address: CodeAddress, source: str, params: dict[str, Any]) -> None:
         nodes = graphs.nodes_of(self._graph(address.build))[address.position :]
         if not nodes or nodes[0].custom is None or nodes[0].custom.source != source:
             raise GraphError(_CHANGED)
+        if address.build not in self._described:  # a camera was added after this worker started
+            self.build(address.build)
         self.kept[step] = CustomStep(nodes[0].custom, params)
 
     def step(self, step: int, info: tuple[Any, ...], *values: Any) -> PackedValue:
@@ -201,10 +207,7 @@ class _Code:
                 application = self._application
                 assert application is not None
                 application.rate, application.keyframes = request.rate, request.keyframes
-                built = self._built[request] = application.build(request.camera)
-                custom = [node for node in graphs.nodes_of(built) if node.custom is not None]
-                readers = sum(any(i.gives == "frames" for i in node.inputs) for node in custom)
-                self.shares_frames |= readers > 1
+                self._built[request] = application.build(request.camera)
             return self._built[request]
 
 

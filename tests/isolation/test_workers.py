@@ -9,12 +9,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 import pytest
 
-from edgesdk.config import Config, parse_config
+from edgesdk.config import ApplicationConfig, Config, parse_config
+from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import GraphError
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import FrameInfo, FrameView, compile_applications, load_application
 from edgesdk.isolation.applications import ApplicationWorkers
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
@@ -345,3 +347,31 @@ def work(view: edge.FrameView) -> edge.Measurement:
     bench.run("", good=GOOD, bad=code)
     bench.next("bad", count=25)
     bench.next("good")
+
+
+@pytest.mark.parametrize("readers", [1, 2])
+def test_yuv_frames_arrive_converted_and_stay_valid(tmp_path: Path, readers: int) -> None:
+    code = f"""
+@edge.operator(version=1, state=list)
+def keep(kept, frame, number):
+    kept.append(frame)
+    return [one.copy() for one in kept]
+
+@edge.app
+def app(camera):
+    return {{str(n): camera.apply(keep, number=n) for n in range({readers})}}
+"""
+    (tmp_path / "keep.py").write_text(HEAD + code)
+    entry = ApplicationConfig(app=f"{tmp_path}/keep.py:app", isolation="process")
+    data = np.random.default_rng(1).integers(0, 256, (3, 40 * 30 * 3 // 2), np.uint8)
+    images = [YuvImage.from_buffer(one, 38, 30, 40, nv12=True, colour_range=2) for one in data]
+    with ApplicationWorkers() as workers:
+        plan = compile_applications(
+            [(workers.load("keep", entry), "door")], ModelRegistry().resolve
+        )
+        steps = [planned.start() for planned in plan.operators[1:]]
+        for count, image in enumerate(images, 1):
+            view, info = FrameView.of_planes(image), FrameInfo(1, 1, 1, 1, 38, 30)
+            for step in steps:
+                expected = [one.to_bgr() for one in images[:count]]
+                assert np.array_equal(step.step(view, info), expected)
