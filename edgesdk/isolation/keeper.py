@@ -107,10 +107,7 @@ def _excess(memory: int) -> str:
     used = sum(proportional_bytes(pid) or _resident_bytes(pid) for pid in processes)
     if used <= memory:
         return ""
-    return (
-        f"exceeded its memory limit of {format_size(memory)} with {format_size(used)} "
-        "(the setting memory)"
-    )
+    return f"exceeded its memory limit of {format_size(memory)} (the setting memory)"
 
 
 def _resident_bytes(pid: int) -> int:

@@ -113,7 +113,7 @@ class ApplicationProcess:
         :meth:`WorkerChannel.share`.
         """
         if self.reason:
-            raise self._failure()
+            raise self.failure()
         self.suspect = what or self.suspect
         thread = threading.current_thread()
         try:
@@ -122,7 +122,7 @@ class ApplicationProcess:
                 channel = self._channels[thread] = self._connect()
         except OSError as error:
             self.stop(f"does not accept calls ({error})")
-            raise self._failure() from None
+            raise self.failure() from None
         request = method, [self._reference(one) for one in arguments], convert
         return self._exchange(channel, request, what, seconds, setting)
 
@@ -216,9 +216,10 @@ class ApplicationProcess:
                 return reply.value
             kind, text = reply.error
             raise (getattr(errors, kind) if kind in _PASSED_ERRORS else GraphError)(text[:MAX_TEXT])
-        raise self._failure()
+        raise self.failure()
 
-    def _failure(self) -> ApplicationFailed:
+    def failure(self) -> ApplicationFailed:
+        """Returns the error of calls to a worker that has ended."""
         return ApplicationFailed(f"the application's worker {self.reason}")
 
     def _listen(self) -> None:

@@ -86,6 +86,19 @@ class WorkerStep:
 
     def step(self, *arguments: Any) -> Any:
         *values, info = arguments
+        before = self._worker
+        try:
+            # A worker may end between calls, as at its memory limit. The results must show that.
+            is_affected = before and (self._operator.stateful or before.suspect == self._where)
+            if before is not None and before.reason and is_affected:
+                raise before.failure()
+            return self._step(values, info)
+        except ApplicationFailed:
+            if self._worker is not None and self._worker.reason:
+                self._worker = None
+            raise
+
+    def _step(self, values: Sequence[Any], info: FrameInfo) -> Any:
         worker, limits, began = self._started(), self.supervisor.limits, time.monotonic()
         seconds, setting = limits.call_s, "timeout"
         firsts, source = self.supervisor.first_calls, self._operator.source

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, get_args
 
 import msgspec
@@ -28,7 +28,12 @@ class HealthMonitor:
         self._logged: dict[tuple[str, str], int] = {}
         self._look_ns = 0
 
-    def poll(self, backlogs: Iterable[OperatorBacklog], now_ns: int) -> None:
+    def poll(
+        self,
+        applications: Callable[[], Iterable[Application[Any]]],
+        backlogs: Iterable[OperatorBacklog],
+        now_ns: int,
+    ) -> None:
         """Finds each application's worst problem, at most twice per second."""
         if now_ns < self._look_ns:
             return
@@ -37,7 +42,10 @@ class HealthMonitor:
         found.sort(key=lambda one: _RANK[one[1].state])
         before, self._problems = self._problems, {a: one for apps, one in found for a in apps}
         self._logged = {key: at for key, at in self._logged.items() if now_ns - at < _REPEAT_NS}
-        for app, problem in self._problems.items():
+        for application in applications() if self._problems else ():
+            app, problem = application.name, self._problems.get(application.name)
+            if problem is None or self.of(application).state != problem.state:
+                continue  # its supervisor logs restarts and quarantines
             is_new = app not in before or before[app].state != problem.state
             if is_new and (app, problem.state) not in self._logged:
                 self._logged[app, problem.state] = now_ns

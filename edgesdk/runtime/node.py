@@ -568,7 +568,8 @@ class Node(DeprecatedNodeMembers):
         if self.pipeline_manager.ended:
             self._finished.set()
         self.ladder_control.poll(now_ns)
-        self._health.poll((feed.pipeline.backlog for feed in self.feeds.values()), now_ns)
+        backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
+        self._health.poll(lambda: self.spec.applications, backlogs, now_ns)
         self.pipeline_manager.identities.poll(now_ns)
 
     def _offered(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:

@@ -149,6 +149,15 @@ def test_a_fault_fails_only_its_application(bench: Bench, fault: str, cause: str
     assert not bench.failures("good")
 
 
+def test_a_worker_that_ends_between_calls_fails_one_frame(bench: Bench) -> None:
+    bench.run(counter=COUNTER)
+    psutil.Process(output(bench.next("counter"))["pid"]).kill()
+    wait_for(lambda: bench.failures("counter"))
+    bench.next("counter")
+    (reason,) = bench.failures("counter")
+    assert "SIGKILL" in reason
+
+
 def test_forked_children_neither_answer_nor_outlive_the_node(bench: Bench) -> None:
     fork = """
     if os.fork() == 0:
