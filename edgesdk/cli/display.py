@@ -326,6 +326,17 @@ def _overload(summary: RunSummary) -> list[str]:
     devices = [f"device {name} was lost: {why}" for name, why in summary.devices_lost.items()]
     if devices or lost * 10 <= passed or lost < 10:
         return devices
+    backlogs = {
+        name: sum(one.dropped_by_reason.get("backlog", 0) for one in app.cameras.values())
+        for name, app in summary.applications.items()
+    }
+    if 2 * sum(backlogs.values()) > lost:
+        return [
+            f"the custom operators of {name} could not keep up: {count} frames were dropped. Make "
+            "them faster, or lower the frame rate (sample(fps=...))"
+            for name, count in backlogs.items()
+            if count
+        ]
     return [
         f"this machine is overloaded: {lost} of {passed} frames were late or dropped. Lower the "
         "frame rate (sample(fps=...)), extend the deadline (deadline=...), or process every "

@@ -79,7 +79,8 @@ class Bench:
         for name, code in codes.items():
             code += "" if "@edge.app" in code else APP
             (self.folder / f"{name}.py").write_text(HEAD + code)
-            text += f'[apps.{name}]\napp = "{name}.py:app"\n{settings}\n'
+            own = settings.partition("\n")[0] if name == "good" else settings  # without the limits
+            text += f'[apps.{name}]\napp = "{name}.py:app"\n{own}\n'
         return parse_config(text, directory=self.folder)
 
     def run(self, settings: str = 'isolation = "process"', **codes: str) -> Config:
