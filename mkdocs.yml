@@ -70,6 +70,8 @@ nav:
       - adaptation.md
   - Operation:
       - cluster.md
+      - applications.md
+      - isolation.md
       - agent.md
       - backends.md
       - monitoring.md
