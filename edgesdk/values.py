@@ -93,7 +93,9 @@ class Detections:
 
     def with_track_ids(self, track_ids: NDArray[np.int64]) -> Detections:
         """Returns a copy with *track_ids*, one per row. It shares the other columns."""
-        return replace(self, track_ids=track_ids)
+        return type(self)(
+            self.boxes, self.scores, self.label_ids, self.labels, track_ids, self.attributes
+        )
 
     def with_attribute(self, name: str, column: tuple[JsonValue, ...]) -> Detections:
         """Returns a copy with an additional column; *column* has one entry per row."""
@@ -141,12 +143,13 @@ class Detections:
     def to_json(self) -> JsonValue:
         """Returns ``{"type": "detections", "items": [...]}``, with one item per row."""
         # Lists, because reading an array item by item costs more than the rest together.
-        boxes, scores, ids = _listed(self.boxes), _listed(self.scores), _listed(self.label_ids)
+        boxes, scores = _rounded(self.boxes, 2), _rounded(self.scores, 5)
+        ids = _listed(self.label_ids)
         tracks = None if self.track_ids is None else _listed(self.track_ids)
         rows = [
             {
-                "box": [round(float(v), 2) for v in boxes[i]],
-                "score": round(float(score), 5),
+                "box": boxes[i],
+                "score": score,
                 "label_id": int(ids[i]),
                 "label": self.labels[i],
                 "track_id": None if tracks is None else int(tracks[i]),
@@ -162,6 +165,16 @@ class Detections:
 def _listed(column: Any) -> Any:
     """Returns an array as a list. A custom operator may have given a list already."""
     return column.tolist() if isinstance(column, np.ndarray) else column
+
+
+def _rounded(numbers: Any, digits: int) -> Any:
+    """Returns nested lists of *numbers*, each rounded as ``round`` does."""
+    if isinstance(numbers, np.ndarray) and numbers.dtype == np.float32:
+        # A float32 times such a power of ten is exact in float64.
+        return (np.rint(numbers.astype(np.float64) * 10.0**digits) / 10.0**digits).tolist()
+    if np.ndim(numbers) == 0:
+        return round(float(numbers), digits)
+    return [_rounded(one, digits) for one in _listed(numbers)]
 
 
 def _column(values: tuple[JsonValue, ...]) -> NDArray[Any]:

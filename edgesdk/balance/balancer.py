@@ -132,24 +132,26 @@ class Balancer:
         self._router.route(group, now_ns)
         self._broadcast.demand_changed(now_ns)
 
+    def has_holder(self, model: int, variant: int, reach: Reach) -> bool:
+        """Returns whether a known peer could run a group; the arguments are as in FrameGroup."""
+        return self._selector.has_holder(model, variant, reach)
+
     def is_alone(self, model: int, variant: int, reach: Reach, now_ns: int) -> bool:
         """Returns whether a group needs no routing: no peer can run it, and no shared work has
-        reserved time here recently. The arguments are as in :class:`FrameGroup`.
+        reserved time here recently.
 
         The caller may then queue it like a standalone node, and call :meth:`ended_alone`.
         """
-        return now_ns - self._shared_ns >= _SHARED_NS and not self._selector.has_holder(
-            model, variant, reach
-        )
+        return now_ns - self._shared_ns >= _SHARED_NS and not self.has_holder(model, variant, reach)
 
     def ended_alone(self, model: int, items: int, served: bool, now_ns: int) -> None:
-        """Records a group that was not routed, so that peers learn of unmet demand."""
+        """Records *items* images that were not routed, so that peers learn of unmet demand."""
         context = self._context
         self._start(now_ns)
         self._membership.require_model(key_of(model), now_ns)
         context.demand.record(model, items, served, now_ns)
         if served:
-            context.record_use(model, context.local.cost_ns(model, items), now_ns)
+            context.record_use(model, items * context.local.cost_ns(model, 1), now_ns)
         self._broadcast.demand_changed(now_ns)
 
     def group_finished(self, group_id: int, now_ns: int, *, wire_ns: int | None) -> None:

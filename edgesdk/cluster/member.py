@@ -43,6 +43,7 @@ from edgesdk.cluster.discovery import (
 )
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.limits import PeerBanList
+from edgesdk.cluster.local_route import LocalRoute
 from edgesdk.cluster.model_placer import ModelPlacer
 from edgesdk.cluster.model_sync import ModelSync
 from edgesdk.cluster.node_scheduler import NodeScheduler
@@ -191,6 +192,14 @@ class Member:
         self.offload_client = OffloadClient(
             self.scheduler, self.transport, self, report=node.report, peer=self._peers.get
         )
+        self._local_route = LocalRoute(
+            self.balancer,
+            self._lock,
+            self._step,
+            self.scheduler,
+            node.executor_pool,
+            self.offload_client.counts,
+        )
         self.discovery = None
         if self.config.discovery:
             self.discovery = Discovery(
@@ -222,7 +231,7 @@ class Member:
             self._report_shutdown(request)
             return
         now = time.monotonic_ns()
-        if self._queue_alone(request, now):
+        if self._local_route.take(request, now):
             return
         with self._lock:
             groups = self.batcher.add(request, now, idle=self.scheduler.idle(request.model))
@@ -234,37 +243,6 @@ class Member:
             self.offload_client.detach(request)
         if wake:
             self.transport.wake()
-
-    def _queue_alone(self, request: Request, now_ns: int) -> bool:
-        """Queues *request* as a standalone node would, if the cluster has no bearing on it.
-
-        That needs no reservation and no copy of the frame, so membership costs nothing until a
-        peer can help. Returns False if the request must be routed.
-        """
-        terms, key = request.terms, model_key(request.model.digest)
-        assert terms is not None
-        assert self.node is not None
-        model = self.scheduler.loaded(key)
-        if terms.queue is None or model is None:
-            return False
-        variant = self.scheduler.variant(key) if terms.exact else 0
-        with self._lock:
-            if not self.balancer.is_alone(key, variant, terms.reach, now_ns):
-                return False
-        done, items, counts = request.done, len(request.pictures), self.offload_client.counts
-
-        def ended(outcome: Outcome) -> None:
-            served = outcome.dropped is None
-            counts.kept += served
-            counts.dropped += not served
-            self._step(lambda balancer, now: balancer.ended_alone(key, items, served, now))
-            done(outcome)
-
-        request.done = ended
-        if self.node.executor_pool.submit_queued(request, model):
-            return True
-        request.done = done
-        return False
 
     def exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
         with self._lock:

@@ -5,6 +5,7 @@ native/kernels/include/edgesdk/boxes.h defines the results.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -53,9 +54,20 @@ class YoloLayout(NamedTuple):
     cells: NDArray[np.float32] | None = None
 
 
+class _YoloCall(NamedTuple):
+    """Holds the C arguments for outputs of one *form*, which take longer to build than the call.
+    *kept* is what they point to."""
+
+    form: tuple[Any, ...]
+    arguments: tuple[Any, Any]
+    jobs: Any
+    rooms: list[ScoredBoxes]
+    kept: object
+
+
 class BoxSelector:
     """Turns candidates in input pixels into detections in frame pixels, by descending score.
-    Immutable and thread-safe; a method makes one C call, which releases the GIL if it is long.
+    Thread-safe; a method makes one C call, which releases the GIL if it is long.
 
     Args:
         keep: The most detections per image.
@@ -73,6 +85,7 @@ class BoxSelector:
         ignore: Iterable[int] = (),
     ) -> None:
         self._keep, self._agnostic, self._class_offset = keep, agnostic, class_offset
+        self._last = threading.local()
         self._ignored = ffi.new("int32_t[]", sorted(c for c in ignore if -(2**31) <= c < 2**31))
 
     def select(
@@ -110,27 +123,38 @@ class BoxSelector:
         """
         if not outputs:
             return []
-        rows, columns = shape = outputs[0].shape
+        first = outputs[0]
+        transposed = first.strides[0] < first.strides[1]
+        form = layout[:-1], id(layout.cells), first.shape, len(outputs), transposed, score, iou
+        call: _YoloCall | None = getattr(self._last, "call", None)
+        if call is None or call.form != form:
+            call = self._last.call = self._yolo_call(form, layout)
+        numbers = []  # keeps the copies alive
+        for job, output, mapping in zip(call.jobs, outputs, mappings, strict=True):
+            if output.shape != first.shape:
+                raise ValueError(f"outputs of shape {first.shape} do not fit the YOLO's layout")
+            numbers.append(_floats(output.T if transposed else output))
+            job.output, job.mapping = numbers[-1], mapping
+        jobs = call.jobs
+        code = lib.edge_yolo_detect(*call.arguments, jobs, len(jobs), *_scratch_for(len(first)))
+        if code < 0:
+            check_sizes(code, f"a YOLO's output of shape {first.shape}")
+        return [_first(room, job.found.count) for room, job in zip(call.rooms, jobs, strict=True)]
+
+    def _yolo_call(self, form: tuple[Any, ...], layout: YoloLayout) -> _YoloCall:
+        *_, (rows, columns), images, transposed, score, iou = form
         classes = columns - 4 - layout.objectness - layout.extra
-        fits = layout.cells is None or layout.cells.shape == (rows, 3)
-        if not fits or classes < 0 or any(output.shape != shape for output in outputs):
-            raise ValueError(f"outputs of shape {shape} do not fit the YOLO's layout")
-        transposed = outputs[0].strides[0] < outputs[0].strides[1]
-        numbers = [_floats(output.T if transposed else output) for output in outputs]
+        if classes < 0 or not (layout.cells is None or layout.cells.shape == (rows, 3)):
+            raise ValueError(f"outputs of shape {(rows, columns)} do not fit the YOLO's layout")
         cells = ffi.NULL if layout.cells is None else _floats(layout.cells)
         yolo = (
             *(rows, classes, transposed, columns, layout.objectness, layout.oriented),
             *(_UNITS[layout.normalised], *layout.size, cells, score),
         )
-        rooms = [self._room(rows) for _ in outputs]
-        jobs = ffi.new(
-            "edge_yolo_job[]", list(zip(numbers, mappings, map(_pointers, rooms), strict=True))
-        )
-        code = lib.edge_yolo_detect(
-            ffi.new("edge_yolo *", yolo), self._selection(iou), jobs, len(jobs), *_scratch_for(rows)
-        )
-        check_sizes(code, f"a YOLO's output of shape {shape}")
-        return [_first(room, job.found.count) for room, job in zip(rooms, jobs, strict=True)]
+        rooms = [self._room(rows) for _ in range(images)]
+        jobs = ffi.new("edge_yolo_job[]", [{"found": _pointers(room)} for room in rooms])
+        arguments = ffi.new("edge_yolo *", yolo), self._selection(iou)
+        return _YoloCall(form, arguments, jobs, rooms, (layout, cells))
 
     def _selection(self, iou: float | None) -> Any:
         rule = (self._keep, iou is not None, self._agnostic, iou or 0.0, self._class_offset)

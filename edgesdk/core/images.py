@@ -19,6 +19,7 @@ Rectangle = tuple[int, int, int, int]
 
 _KINDS = {"GRAY": lib.EDGE_PLANES_GRAY, "RGB": lib.EDGE_PLANES_RGB, "BGR": lib.EDGE_PLANES_BGR}
 _BYTE_POINTER = ffi.typeof("uint8_t *")
+_BYTES = ffi.typeof("uint8_t[]")
 _LARGEST_STEP = 4
 
 
@@ -49,16 +50,30 @@ class ImagePlanes(NamedTuple):
 
     @classmethod
     def of_yuv(
-        cls, planes: Sequence[NDArray[np.uint8]], colour_space: int, colour_range: int
+        cls,
+        planes: Sequence[NDArray[np.uint8]],
+        colour_space: int,
+        colour_range: int,
+        within: tuple[NDArray[np.uint8], int, int] | None = None,
     ) -> ImagePlanes:
-        """Describes the Y, U and V *planes* of a 4:2:0 image; see :func:`check_yuv`."""
-        check_yuv(*planes)
-        y, u, v = map(_readable, planes)
-        if u.strides != v.strides:
-            u, v = u.copy(), v.copy()
+        """Describes the Y, U and V *planes* of a 4:2:0 image; see :func:`check_yuv`.
+
+        *within* is a contiguous array that starts with Y, and the offsets of U and V in it, if the
+        caller has checked that. It saves asking NumPy for three addresses, which is slow.
+        """
+        y, u, v = planes
+        if within is None:
+            check_yuv(y, u, v)
+            y, u, v = map(_readable, planes)
+            if u.strides != v.strides:
+                u, v = u.copy(), v.copy()
+            pointers = [_pointer(y), _pointer(u), _pointer(v)]
+        else:
+            start = ffi.from_buffer(_BYTES, within[0])
+            pointers = [start + 0, start + within[1], start + within[2]]
         height, width = y.shape
         fields = (
-            *([_pointer(y), _pointer(u), _pointer(v)], lib.EDGE_PLANES_YUV, width, height),
+            *(pointers, lib.EDGE_PLANES_YUV, width, height),
             *(*y.strides[:2], *u.strides[:2], colour_space, colour_range),
         )
         return cls(width, height, fields, (y, u, v))
@@ -81,6 +96,8 @@ def _readable(array: NDArray[np.uint8]) -> NDArray[np.uint8]:
 
 
 def _pointer(array: NDArray[np.uint8]) -> Any:
+    if array.flags.c_contiguous:
+        return ffi.from_buffer(_BYTES, array) + 0
     return ffi.cast(_BYTE_POINTER, array.ctypes.data)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 import numpy as np
@@ -9,10 +10,19 @@ from numpy.typing import NDArray
 
 from edgesdk.core._native import ffi
 
+_RETAINED = 1 << 20  # per thread; pages that are never touched use no memory
+_thread = threading.local()
+
 
 def scratch(size: int) -> tuple[Any, int]:
-    """Returns the two arguments for *size* bytes of uninitialised scratch memory."""
-    return ffi.from_buffer(np.empty(size, np.uint8)), size
+    """Returns the two arguments for *size* bytes of uninitialised scratch memory, valid until
+    this thread's next call."""
+    if size > _RETAINED:
+        return ffi.from_buffer(np.empty(size, np.uint8)), size
+    memory = getattr(_thread, "memory", None)
+    if memory is None:
+        memory = _thread.memory = ffi.from_buffer(np.empty(_RETAINED, np.uint8))
+    return memory, size
 
 
 def dense(values: Any, dtype: type[np.generic]) -> NDArray[Any]:

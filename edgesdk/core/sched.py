@@ -232,9 +232,9 @@ class Scheduler:
         found: list[tuple[int, str]] = []
         while True:
             count = lib.edge_sched_drops(self._sched, drops, 64)
-            found += [(drops[i].job, _REASONS[drops[i].reason]) for i in range(count)]
-            if count < 64:
+            if not count:
                 return found
+            found += [(drops[i].job, _REASONS[drops[i].reason]) for i in range(count)]
 
     def shutdown(self) -> None:
         """Drops all queued jobs and cancels all reservations. Later submissions are dropped."""

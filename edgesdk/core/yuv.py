@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +25,7 @@ class YuvImage:
         shape: ``(height, width, 3)``, the shape of :meth:`to_bgr`.
     """
 
-    __slots__ = ("colour_range", "colour_space", "luma", "shape", "u", "v")
+    __slots__ = ("_buffer", "colour_range", "colour_space", "luma", "shape", "u", "v")
 
     def __init__(
         self, luma: Plane, u: Plane, v: Plane, colour_space: int = 0, colour_range: int = 0
@@ -33,6 +34,7 @@ class YuvImage:
         self.luma, self.u, self.v = luma, u, v
         self.colour_space, self.colour_range = colour_space, colour_range
         self.shape = (*luma.shape, 3)
+        self._buffer: tuple[Plane, int, int] | None = None  # with the offsets of U and V
 
     @classmethod
     def from_buffer(
@@ -64,11 +66,18 @@ class YuvImage:
         luma: Plane = np.ndarray((height, width), np.uint8, data, 0, (stride, 1))
         u: Plane = np.ndarray((rows, columns), np.uint8, data, u_at, steps)
         v: Plane = np.ndarray((rows, columns), np.uint8, data, v_at, steps)
-        return cls(luma, u, v, colour_space, colour_range)
+        image = cls(luma, u, v, colour_space, colour_range)
+        image._buffer = data, u_at, v_at
+        return image
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leaves out the buffer, which the copied planes no longer lie in."""
+        return type(self), (self.luma, self.u, self.v, self.colour_space, self.colour_range)
 
     def planes(self) -> ImagePlanes:
         """Describes the image to the kernels."""
-        return ImagePlanes.of_yuv((self.luma, self.u, self.v), self.colour_space, self.colour_range)
+        planes = self.luma, self.u, self.v
+        return ImagePlanes.of_yuv(planes, self.colour_space, self.colour_range, self._buffer)
 
     def to_bgr(
         self, box: Sequence[int] | None = None, size: tuple[int, int] | None = None

@@ -31,6 +31,7 @@ from edgesdk.inference.backend import (
 Run = Callable[[Tensors], Tensors]
 Same = Callable[[NDArray[Any], NDArray[Any]], bool]
 _T = TypeVar("_T")
+_SHAPES = 64
 
 
 class CheckedSession(ABC):
@@ -47,7 +48,9 @@ class CheckedSession(ABC):
         self._spec = spec
         self._checker = InputChecker(spec)
         self._parallel = parallel
-        self._places = threading.Semaphore(parallel)
+        # A semaphore that runs no Python code: it holds one token per free place.
+        self._places: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._free(parallel)
         self._unloaded = False
         self._stats = Stats(0, 0, 0, 0)
         self._counts = threading.Lock()
@@ -123,9 +126,13 @@ class CheckedSession(ABC):
         if thread is not None and thread is not threading.current_thread():
             thread.join()
         for _ in range(self._parallel):  # waits for running inferences
-            self._places.acquire()
+            self._places.get()
         self._release()
-        self._places.release(self._parallel)
+        self._free(self._parallel)
+
+    def _free(self, places: int) -> None:
+        for _ in range(places):
+            self._places.put(None)
 
     def _end_queue(self) -> None:
         """Stops the session's thread after the submitted inferences."""
@@ -146,7 +153,8 @@ class CheckedSession(ABC):
                 self._slots.release()
 
     def _counted_run(self, inputs: Tensors, batch: int, submitted: bool = False) -> Tensors:
-        with self._places:
+        self._places.get()
+        try:
             if self._unloaded and not submitted:
                 raise self._gone()
             start = time.perf_counter_ns()
@@ -166,6 +174,8 @@ class CheckedSession(ABC):
                 ) from error
             self._count(batch, time.perf_counter_ns() - start)
             return outputs
+        finally:
+            self._places.put(None)
 
     def _count(self, batch: int = 0, busy_ns: int = 0) -> None:
         """Counts an inference of *batch* rows. A failed inference has 0 rows."""
@@ -227,12 +237,13 @@ class RenewableSession:
 
 
 class InputChecker:
-    """Checks the inputs of one session; immutable and thread-safe."""
+    """Checks the inputs of one session. Thread-safe."""
 
     def __init__(self, spec: IOSpec) -> None:
         self._spec = spec
         self._dtypes = {s.name: np.dtype(s.dtype) for s in spec.inputs}
         self._names = {s.name: s for s in spec.inputs}
+        self._batches: dict[tuple[str, tuple[int, ...]], int] = {}  # of shapes that have passed
         for s in spec.inputs:
             for alias in s.aliases:
                 self._names.setdefault(alias, s)
@@ -254,7 +265,9 @@ class InputChecker:
                 )
             if array.dtype != self._dtypes[spec.name]:
                 raise self._error(f"input {name!r} is {array.dtype}; the model takes {spec.dtype}")
-            count = self._batch(spec, array.shape)
+            count = self._batches.get((name, array.shape)) or self._batch(spec, array.shape)
+            if len(self._batches) < _SHAPES:
+                self._batches[name, array.shape] = count
             if batch and count != batch:
                 raise self._error(f"input {name!r} is a batch of {count}, another of {batch}")
             batch = count

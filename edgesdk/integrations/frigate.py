@@ -14,7 +14,9 @@ import heapq
 import logging
 import math
 import os
+import select
 import socket
+import struct
 import threading
 import time
 from collections import deque
@@ -22,6 +24,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -40,13 +43,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _ROWS = 20
-_NOTHING = bytes(4 * 6 * _ROWS)
+_ROW = struct.Struct("6f")
+_NOTHING = bytes(_ROW.size * _ROWS)
 _MAX_MODEL_BYTES = 512 << 20
 _MAX_HEADER_BYTES = 4096
 _MAX_SIDE = 4096
 _DTYPES = ("uint8", "int8", "float16", "float32")
 # A client that is idle for this long has disconnected or reconnected, so its name is reused.
 _IDLE_NS = 30_000_000_000
+# libzmq's constants as integers: pyzmq's enums take a tenth of a request's CPU time.
+_FD, _EVENTS, _POLLIN, _DONTWAIT, _SNDMORE = 14, 15, 1, 1, 2
 _TELL_NS = 60_000_000_000
 
 _Side = Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE)]
@@ -72,7 +78,7 @@ class _Client:
     seen_ns: int = 0
     answered_ns: int = 0
     waiting: int = 0  # the outstanding request's number; 0 for none
-    bytes_as_floats: bool = False  # float tensors range up to 255 instead of 1
+    scale: int = 0  # what its floats were divided by, 1 or 255; 0 until an image reveals it
     slow: bool = False  # the last response may have been late, causing a reconnect
 
 
@@ -106,6 +112,7 @@ class FrigateServer:
         self._wake, self._woken = socket.socketpair()
         self._wake.setblocking(False)
         self._woken.setblocking(False)
+        self._lock = threading.Lock()  # guards the sockets and the clients
         self._sockets: list[Any] = []
         self._empty_ns: dict[int, int] = {}  # by socket: the last time its queue was empty
         self._thread = threading.Thread(target=self._run, name="frigate", daemon=True)
@@ -144,9 +151,20 @@ class FrigateServer:
             self._thread.join(2)
 
     def _finish(self, work: Callable[[], object]) -> None:
-        """Schedules *work* on the server's thread. Thread-safe."""
-        self._finished.append(work)
-        self._ring()
+        """Runs *work* with the lock: at once if it is free, and otherwise on the server's thread.
+        Thread-safe."""
+        if not self._lock.acquire(blocking=False):
+            self._finished.append(work)
+            self._ring()
+            return
+        try:
+            if self._sockets:
+                work()
+            # Sending may have consumed the signal of a request that the server's thread waits for.
+            if any([router.get(_EVENTS) & _POLLIN for router in self._sockets]):  # noqa: C419
+                self._ring()
+        finally:
+            self._lock.release()
 
     def _ring(self) -> None:
         with contextlib.suppress(OSError):  # already awake, or closed
@@ -158,31 +176,38 @@ class FrigateServer:
         self._sockets.clear()
 
     def _run(self) -> None:
-        import zmq
-
-        poller = zmq.Poller()
-        for router in self._sockets:
-            poller.register(router, zmq.POLLIN)
-        poller.register(self._woken, zmq.POLLIN)
+        # Waiting on the sockets' descriptors, not in ZeroMQ, leaves the sockets to other threads.
+        poller, woken = select.poll(), self._woken.fileno()
+        for descriptor in (woken, *(router.get(_FD) for router in self._sockets)):
+            poller.register(descriptor, select.POLLIN)
+        self._empty_ns = dict.fromkeys(range(len(self._sockets)), time.monotonic_ns())
         while not self._stopping:
-            ready = dict(poller.poll(0))
-            waited = not ready
-            if waited:
-                ready = dict(poller.poll(self._patience_ms()))
-            now = time.monotonic_ns()
-            for number, router in enumerate(self._sockets):
-                if waited or router not in ready:
-                    self._empty_ns[number] = now
-            if self._woken.fileno() in ready:
+            with self._lock:
+                while self._serve_sockets() and not self._stopping:
+                    pass
+                patience_ms = self._patience_ms()
+            if (woken, select.POLLIN) in poller.poll(patience_ms):
                 self._woken.recv(4096)
-            for number, router in enumerate(self._sockets):
-                # Send due responses first: reading the next request is slow on a busy machine.
-                while self._finished:
-                    self._finished.popleft()()
-                self._send_overdue()
-                if router in ready:
-                    self._receive(number, router)
-        self._close_sockets()
+            self._empty_ns = dict.fromkeys(self._empty_ns, time.monotonic_ns())
+        with self._lock:
+            self._close_sockets()
+
+    def _serve_sockets(self) -> bool:
+        """Sends what is due and reads one request per socket. Returns False if there was nothing
+        to do, and only then is it safe to wait on the descriptors."""
+        busy = False
+        for number, router in enumerate(self._sockets):
+            # Send due responses first: reading the next request is slow on a busy machine.
+            while self._finished:
+                self._finished.popleft()()
+                busy = True
+            busy |= self._send_overdue()
+            if router.get(_EVENTS) & _POLLIN:
+                self._receive(number, router)
+                busy = True
+            else:
+                self._empty_ns[number] = time.monotonic_ns()
+        return busy
 
     def _patience_ms(self) -> int:
         while self._deadlines and not self._is_open(*self._deadlines[0][1:]):
@@ -198,7 +223,9 @@ class FrigateServer:
         import zmq
 
         try:
-            frames = router.recv_multipart(zmq.NOBLOCK, copy=False)
+            frames = [router.recv(_DONTWAIT, copy=False)]
+            while frames[-1].more:
+                frames.append(router.recv(_DONTWAIT, copy=False))
         except zmq.Again:
             return
         at = number, bytes(frames[0].buffer)
@@ -221,7 +248,7 @@ class FrigateServer:
             return
         name = header.model_name
         if header.model_request:
-            client.model = name
+            client.model, client.scale = name, 0
             known = name in self._models
             if known:
                 self._service.given_up = ""
@@ -330,11 +357,14 @@ class FrigateServer:
         self._reply(at, rows)
         return True
 
-    def _send_overdue(self) -> None:
+    def _send_overdue(self) -> bool:
+        sent = False
         while self._deadlines and self._deadlines[0][0] <= time.monotonic_ns():
             _, number, at = heapq.heappop(self._deadlines)
             if self._answer(at, number, _NOTHING):
                 self._tell("late", "Frigate received an empty response: no node finished in time")
+                sent = True
+        return sent
 
     def _client(self, at: tuple[int, bytes], now: int) -> _Client:
         client = self._clients.get(at)
@@ -374,7 +404,10 @@ class FrigateServer:
         if at in self._clients:
             self._clients[at].answered_ns = time.monotonic_ns()
         try:
-            self._sockets[at[0]].send_multipart([at[1], b"", body], zmq.NOBLOCK)
+            router = self._sockets[at[0]]
+            router.send(at[1], _DONTWAIT | _SNDMORE)
+            router.send(b"", _DONTWAIT | _SNDMORE)
+            router.send(body, _DONTWAIT)
         except zmq.ZMQError as error:
             log.debug("a Frigate client has disconnected: %s", error)
             self._clients.pop(at, None)  # frees the name for its reconnect
@@ -434,10 +467,11 @@ def _image(
     tensor = np.frombuffer(frames[1], np.uint8 if dtype.kind == "i" else dtype).reshape(shape)
     scale = 1
     if dtype.kind == "f":
-        # A dark image does not reveal the range, so remember it. Every eighth row is enough.
-        rows = tensor.reshape(3 * height, width)[::8]
-        client.bytes_as_floats = client.bytes_as_floats or float(rows.max()) > 1.0
-        scale = 1 if client.bytes_as_floats else 255
+        # Every eighth row is enough. A black image does not reveal the range.
+        if not client.scale:
+            rows = tensor.reshape(3 * height, width)[::8]
+            client.scale = 1 if rows.max() > 1 else 255 if (rows % 1).any() else 0
+        scale = client.scale or 255
     kind = "float32" if dtype.kind == "f" else "uint8"
     form = InputForm(header.model_type, height, width, first, kind, scale)
     return InputImage(tensor, Geometry(width, height, 0.0, 0.0, 1.0, 1.0), scale), form
@@ -448,10 +482,10 @@ def rows_of(answer: Answer, form: InputForm) -> bytes:
     found = answer.detections
     if found is None or not len(found):
         return _NOTHING
-    best = np.argsort(-found.scores, kind="stable")[:_ROWS]
-    rows = np.zeros((_ROWS, 6), np.float32)
-    rows[: len(best), 0] = found.label_ids[best]
-    rows[: len(best), 1] = found.scores[best]
-    extent = np.array([form.height, form.width, form.height, form.width], np.float32)
-    rows[: len(best), 2:] = found.boxes[best][:, [1, 0, 3, 2]] / extent
-    return rows.tobytes()
+    each = zip(found.scores.tolist(), found.label_ids.tolist(), found.boxes.tolist(), strict=True)
+    height, width = form.height, form.width
+    rows = [
+        _ROW.pack(label, score, y1 / height, x1 / width, y2 / height, x2 / width)
+        for score, label, (x1, y1, x2, y2) in sorted(each, key=itemgetter(0), reverse=True)[:_ROWS]
+    ]
+    return b"".join(rows).ljust(len(_NOTHING), b"\0")

@@ -14,7 +14,7 @@ import threading
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -174,6 +174,7 @@ class ImageEncoder:
             *size, spec.colour, planar=self.layout == "NCHW", pad=self._pad, **_normalisation(spec)
         )
         self._plain_scale = _plain_scale(spec)
+        self._placed = lru_cache(maxsize=64)(self._place)
         self._pool: list[NDArray[Any]] = []
         self._pool_lock = threading.Lock()
 
@@ -264,21 +265,28 @@ class ImageEncoder:
         if not isinstance(pixels, YuvImage) and colour not in ("BGR", "RGB", "GRAY"):
             pixels = _as_yuv(pixels, colour)
         planes = _planes_of(pixels, colour)
+        region = region_of(box, planes.width, planes.height)
+        at, geometry, part, to = self._placed(region, planes.width, planes.height)
+        if self._spec.interpolation != "linear" and part[2:] != to[2:]:
+            planes = _resized_by_opencv(pixels, colour, at, self._spec.interpolation)
+            part = (0, 0, at.width, at.height)
+        return (planes, part, to), geometry
+
+    def _place(
+        self, region: Region, width: int, height: int
+    ) -> tuple[ResizedRegion, Geometry, Rectangle, Rectangle]:
+        """Fits *region* of a frame to the input. The rectangles are those of a kernel's job."""
         at = place(
-            region_of(box, planes.width, planes.height),
+            region,
             self.width,
             self.height,
             resize=self._spec.resize,
             centred=self._centred,
             crop_fraction=self._spec.crop_fraction,
         )
-        geometry = at.geometry(planes.width, planes.height)
         x1, y1, x2, y2 = at.region
         part, to = (x1, y1, x2 - x1, y2 - y1), (at.left, at.top, at.width, at.height)
-        if self._spec.interpolation != "linear" and part[2:] != to[2:]:
-            planes = _resized_by_opencv(pixels, colour, at, self._spec.interpolation)
-            part = (0, 0, at.width, at.height)
-        return (planes, part, to), geometry
+        return at, at.geometry(width, height), part, to
 
     def _take(self, batch: int) -> NDArray[Any]:
         """Returns an array for the caller, reusing one that is no longer referenced."""

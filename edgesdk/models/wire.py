@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Sequence, Sized
-from dataclasses import astuple
 from itertools import chain
 from typing import Annotated, Any, Literal, cast, get_args
 
@@ -308,7 +307,7 @@ def pack_reading(geometries: Sequence[Geometry], options: Options, form: int = 0
     """Packs the metadata that a peer needs with the images: their positions in the frame, the
     operator's decoding options (``score``, ``iou``), and their format (:attr:`Codec.form`).
     """
-    packed = b"".join(_GEOMETRY.pack(*astuple(geometry)) for geometry in geometries)
+    packed = b"".join(_GEOMETRY.pack(*chain(*geometry.mapping)) for geometry in geometries)
     said = tuple((name, float(value)) for name, value in options)
     return _encoder.encode(_Reading(packed, said, form))  # type: ignore[arg-type]
 

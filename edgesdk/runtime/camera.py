@@ -72,8 +72,8 @@ class CameraFeed:
         self.reader: RingReader | None = None
         """The reader of the camera's ring; None while the ring does not exist."""
         self.status = CameraStatus()
-        self.poll_at_ns = 0
-        """When the dispatcher polls it next, unless it signals."""
+        self.polled_ns = self.interval_ns = 0
+        """When the dispatcher last polled it, and how soon it does again unless it signals."""
         self._source = source
         self._supervisor = supervisor
         self._before = incarnations_before

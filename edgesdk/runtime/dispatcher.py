@@ -20,13 +20,14 @@ from edgesdk.runtime.shm_cleanup import shm_name
 log = logging.getLogger(__name__)
 
 _LOOK_S = 0.05
+_SWEEP_NS = 100_000_000
 
 
 class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
-    *sweep* is called with the current time within 20 ms of any event, and otherwise as often as the
-    cameras require: twice per second while all are idle. ``swept_ns`` is the last sweep's time.
+    *sweep* is called with the current time within 0.1 s of any event, and otherwise twice per
+    second. ``swept_ns`` is the last sweep's time.
     """
 
     def __init__(
@@ -82,17 +83,17 @@ class FrameDispatcher:
         bell = self._bell
         assert bell is not None
         try:
-            rung: set[int] = set()
+            rung: Sequence[object] = ()
             while not self._stopping:
                 self._drain()
-                self._poll_due(rung, bell)
-                rung = set()
-                if not self._inbox and not any(feed.touched for feed in self._feeds()):
-                    left = self._sweep_at_ns - time.monotonic_ns()
-                    if bell.wait(max(0.0, left / 1e9)):
-                        rung = {id(reader) for reader in bell.rung()}
+                wake_at_ns = self._poll_due(rung, bell)
+                rung = ()
+                if not self._inbox:
+                    left = wake_at_ns - time.monotonic_ns()
+                    if left > 0 and bell.wait(left / 1e9):
+                        rung = bell.rung()
                 # No effect if the wait ran until the sweep was due.
-                self._sweep_at_ns = min(self._sweep_at_ns, time.monotonic_ns() + BUSY_POLL_NS)
+                self._sweep_at_ns = min(self._sweep_at_ns, time.monotonic_ns() + _SWEEP_NS)
             self._drain()
         except BaseException as error:
             if not self._stopping:  # during shutdown, its resources may already be closed
@@ -103,25 +104,33 @@ class FrameDispatcher:
                 self._bell = None
                 bell.close()
 
-    def _poll_due(self, rung: set[int], bell: Bell) -> None:
-        now, feeds = time.monotonic_ns(), self._feeds()
-        for feed in feeds:
-            if feed.touched or id(feed.reader) in rung or now >= feed.poll_at_ns:
+    def _poll_due(self, rung: Sequence[object], bell: Bell) -> int:
+        """Polls the cameras that have news or are due. Returns when to do so again."""
+        now = time.monotonic_ns()
+        wake_at_ns = now + IDLE_POLL_NS
+        for feed in self._feeds():
+            # From half the interval on, so that cameras share their wake-ups.
+            due = 2 * (now - feed.polled_ns) >= feed.interval_ns
+            if due or feed.reader in rung or feed.touched:
                 try:
                     feed.poll(now, bell, self._wake)
                 except Exception as error:
                     feed.broken(error)
-                # Half, so that the sweep after that interval is sure to find it due.
-                feed.poll_at_ns = now + feed.poll_interval_ns // 2
+                feed.polled_ns, feed.interval_ns = now, feed.poll_interval_ns
+                if feed.touched:
+                    wake_at_ns = now
+            elif feed.interval_ns == BUSY_POLL_NS:  # its frames may have completed since
+                feed.interval_ns = feed.poll_interval_ns
+            wake_at_ns = min(wake_at_ns, feed.polled_ns + feed.interval_ns)
         if now >= self._sweep_at_ns:
-            intervals = (feed.poll_interval_ns for feed in feeds)
-            self._sweep_at_ns = now + min(intervals, default=IDLE_POLL_NS)
+            self._sweep_at_ns = now + IDLE_POLL_NS
             self.swept_ns = now
             try:
                 self._sweep(now)
             except Exception:
                 if not self._stopping:
                     log.exception("completing frames failed")
+        return min(wake_at_ns, self._sweep_at_ns)
 
     def _wake(self) -> None:
         self.post(())

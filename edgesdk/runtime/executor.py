@@ -67,7 +67,8 @@ class Executor:
         self._lanes = lanes
         self._most = min(MAX_LANES, lanes * devices)
         self._scheduler = Scheduler(devices=self._most, max_models=_MODELS)
-        self._wake = threading.Condition()
+        self._lock = threading.RLock()
+        self._wake = threading.Condition(self._lock)
         self._jobs = JobTable()
         self._busy = BusyShare()
         self._stopping = False
@@ -95,12 +96,12 @@ class Executor:
         """Adds an application with its *weight* and returns its number. An *archive* application
         gets only spare capacity.
         """
-        with self._wake:
+        with self._lock:
             return self._scheduler.add_app(weight, archive=archive)
 
     def add_model(self, model: Runnable) -> int:
         """Adds *model* and returns its number. A known model keeps its number."""
-        with self._wake:
+        with self._lock:
             if model not in self._models:
                 instances = [one for one in model.instances if self._has_device(one)]
                 if model not in instances:
@@ -113,7 +114,7 @@ class Executor:
 
     def spread(self, model: Runnable) -> None:
         """Lets *model* run on instances that it did not have when it was added."""
-        with self._wake:
+        with self._lock:
             if model not in self._models:
                 return
             instances = [one for one in model.instances if self._has_device(one)]
@@ -123,7 +124,7 @@ class Executor:
 
     def models(self) -> list[Runnable]:
         """Returns its models, in the order in which they were added."""
-        with self._wake:
+        with self._lock:
             return list(self._models.numbers)
 
     def add_stream(
@@ -131,14 +132,14 @@ class Executor:
     ) -> int:
         """Adds a stream of requests; returns its number. Raises AdmissionRefused where the deadline
         is shorter than one inference."""
-        with self._wake:
+        with self._lock:
             return self._scheduler.add_stream(
                 app, model, period_ns=period_ns, deadline_ns=deadline_ns, depth=depth
             )
 
     def remove_stream(self, stream: int) -> None:
         """Removes *stream*. Queued requests are dropped (``shutdown``); running ones complete."""
-        with self._wake:
+        with self._lock:
             self._scheduler.remove_stream(stream)
             outcomes = self._take_drops()
             self._wake.notify_all()
@@ -150,7 +151,7 @@ class Executor:
         that takes longer than *timeout* seconds."""
         end = time.monotonic() + timeout
         while True:
-            with self._wake, suppress(UsageError):
+            with self._lock, suppress(UsageError):
                 if model in self._models:
                     self._models.remove(model)
                 return True
@@ -166,7 +167,7 @@ class Executor:
         Otherwise a few slow inferences during a load spike would prevent all later ones from
         running, and the estimate would never recover.
         """
-        with self._wake:
+        with self._lock:
             if model not in self._models or self._jobs:
                 return
             if self._models.cost_upper(model, min(items, model.max_batch)) > left_ns:
@@ -174,16 +175,16 @@ class Executor:
 
     def remove_app(self, app: int) -> None:
         """Removes *app*. Raises UsageError while it has streams or running jobs."""
-        with self._wake:
+        with self._lock:
             self._scheduler.remove_app(app)
 
     def set_weight(self, app: int, weight: float) -> None:
-        with self._wake:
+        with self._lock:
             self._scheduler.set_weight(app, weight)
 
     def start(self) -> None:
         """Starts the threads. Devices that are added later start immediately."""
-        with self._wake:
+        with self._lock:
             self._started = True
             for device in self._failover.devices.values():
                 self._start_lanes(device)
@@ -200,7 +201,7 @@ class Executor:
         now = time.monotonic_ns()
         request.submitted_ns = now
         outcomes: list[Outcome] = []
-        with self._wake:
+        with self._lock:
             for parts in split_requests((request,), runnable_of(request).max_batch):
                 job = self._new_job(parts)
                 try:
@@ -213,6 +214,9 @@ class Executor:
                     )
                 except SchedulerFull:
                     outcomes += self._jobs.drop([(job, "queue")])
+                except UsageError:
+                    self._jobs.take((job,))
+                    raise
             outcomes += self._take_drops()
             self._look_ahead()
             self._wake.notify_all()  # all lanes: one may defer to another that finishes sooner
@@ -225,7 +229,7 @@ class Executor:
         """Returns when a group would finish if it were reserved now, or None if it
         would be late.
         """
-        with self._wake:
+        with self._lock:
             if self._stopping:
                 return None
             deadline_ns = max(0, deadline_ns - self._host.hidden_ns)
@@ -242,7 +246,7 @@ class Executor:
         larger than one batch becomes several jobs. The reservation expires 100 ms after
         *release_ns*.
         """
-        with self._wake:
+        with self._lock:
             if self._stopping:
                 return None
             deadline_ns = max(0, deadline_ns - self._host.hidden_ns)
@@ -252,7 +256,7 @@ class Executor:
 
     def cancel(self, reserved: GroupReservation) -> None:
         """Releases a reservation. Does nothing if it was claimed or has expired."""
-        with self._wake:
+        with self._lock:
             self._reservations.cancel(reserved)
 
     def claim(self, requests: Sequence[Request], reserved: GroupReservation) -> bool:
@@ -271,7 +275,7 @@ class Executor:
         for request in requests:
             request.submitted_ns, request.model = now, reserved.model
         jobs = split_requests(requests, reserved.model.max_batch)
-        with self._wake:
+        with self._lock:
             if not self._reservations.take(reserved) or self._stopping:
                 return False
             for reservation, parts in zip(reserved.reservations, jobs, strict=True):
@@ -294,7 +298,7 @@ class Executor:
         """Returns the upper time estimate for *items* on an idle device, or 0 for an unknown
         *model*.
         """
-        with self._wake:
+        with self._lock:
             if model not in self._models:
                 return 0
             sizes = batch_sizes(items, model.max_batch)
@@ -304,7 +308,7 @@ class Executor:
         """Returns the maximum throughput of *model* in images per second, or 0 for an unknown
         model.
         """
-        with self._wake:
+        with self._lock:
             number = self._models.numbers.get(model)
             if number is None:
                 return 0.0
@@ -313,7 +317,7 @@ class Executor:
 
     def backlog_ns(self, now_ns: int) -> int:
         """Returns the time to finish all running, queued and reserved work, by mean costs."""
-        with self._wake:
+        with self._lock:
             work = self._reservations.work(now_ns) + self._jobs.work()
             total = sum(max(0, a.batch.ends_ns - now_ns) for a in self._active.values())
             for (model, items), times in work.items():
@@ -323,7 +327,7 @@ class Executor:
 
     def utilisation(self) -> float:
         """Returns the utilisation over about the last two seconds, from 0 to 1."""
-        with self._wake:
+        with self._lock:
             return self._advance(time.monotonic_ns())
 
     def _advance(self, now_ns: int) -> float:
@@ -334,6 +338,10 @@ class Executor:
     def devices(self) -> list[DeviceState]:
         return list(self._failover.devices.values())
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._active or self._jobs)
+
     def waiting(self) -> int:
         """Returns the number of queued jobs."""
         return len(self._jobs)
@@ -342,7 +350,7 @@ class Executor:
         """Completes running batches and drops queued ones (``shutdown``). Returns False
         on timeout.
         """
-        with self._wake:
+        with self._lock:
             self._stopping = True
             self._scheduler.shutdown()
             self._wake.notify_all()
@@ -352,12 +360,12 @@ class Executor:
             if thread.is_alive():
                 thread.join(max(0.0, end - time.monotonic()))
         delivered = self._host.close(max(0.0, end - time.monotonic()))
-        with self._wake:
+        with self._lock:
             self._report(self._take_drops())
         return delivered and not any(thread.is_alive() for thread in self._threads)
 
-    def _serve(self, lane: int) -> None:
-        while (active := self._next(lane)) is not None:
+    def _serve(self, lane: int, device: DeviceState) -> None:
+        while (active := self._next(lane, device)) is not None:
             if not self._run(lane, active):
                 return  # the batch was abandoned, and another thread has this lane
             del active  # releases the frames: this thread may wait a long time for its next batch
@@ -387,7 +395,7 @@ class Executor:
         return True
 
     def _overlaps(self, active: ActiveBatch) -> bool:
-        return self._overlap and active.expected_ns >= _OVERLAP_NS
+        return self._overlap and runnable_of(active.requests[0]).costs_ns[0] >= _OVERLAP_NS
 
     def _look_ahead(self) -> None:
         """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
@@ -401,15 +409,14 @@ class Executor:
         most = max((model.max_batch for model in self._models.numbers), default=1)
         return self._jobs.most_urgent(most * len(self._failover.devices) + 1)
 
-    def _next(self, lane: int) -> ActiveBatch | None:
-        device = next(d for d in self._failover.devices.values() if lane in d.lanes)
+    def _next(self, lane: int, device: DeviceState) -> ActiveBatch | None:
         while True:
-            with self._wake:
+            with self._lock:
                 if self._stopping:
                     return None
                 now = time.monotonic_ns()
-                answer = self._scheduler.next(lane, now)
-                outcomes = self._take_drops()
+                answer = self._scheduler.next(lane, now) if self._jobs else None
+                outcomes = self._take_drops() if self._jobs else []
                 if isinstance(answer, Batch):
                     requests = self._jobs.take(answer.jobs)
                     self._advance(now)
@@ -437,7 +444,7 @@ class Executor:
     ) -> bool:
         """Frees the lane of a batch. Returns False if the batch has ended already; otherwise the
         caller must deliver its outcomes."""
-        with self._wake:
+        with self._lock:
             if self._active.get(lane) is not active:
                 return False
             now = time.monotonic_ns()
@@ -448,7 +455,8 @@ class Executor:
             self._scheduler.done(active.batch.id, now, took_ns=took_ns, ok=clean)
             if clean and len(active.device.lanes) > 1:
                 self._models.align(runnable_of(active.requests[0]), lane, active.device)
-            self._wake.notify_all()
+            if self._jobs or hung:  # another lane may have left a job to this one
+                self._wake.notify_all()
         return True
 
     def _deliver(self, outcomes: list[Outcome]) -> None:
@@ -456,7 +464,7 @@ class Executor:
             for outcome in outcomes:
                 assert outcome.request is not None
                 outcome.request.pictures = ()  # they may hold a ring slot
-            with self._wake:
+            with self._lock:
                 outcomes = self._jobs.gather(outcomes)
             self._report(outcomes)
 
@@ -464,7 +472,7 @@ class Executor:
         """Abandons hung batches, so that another device can run them."""
         now = time.monotonic_ns()
         while not self._stopping:
-            with self._wake:
+            with self._lock:
                 self._wake.wait(_LOOK_S)
                 due, now = now + int(_LOOK_S * 1e9), time.monotonic_ns()
                 for active in self._active.values():  # a stall of this thread stalled the lanes too
@@ -479,13 +487,13 @@ class Executor:
         outcomes = self._failover.hung(active)
         if self._end(lane, active, 0, hung=True):
             self._deliver(outcomes)
-        with self._wake:
+        with self._lock:
             if active.device.lost is None:
                 self._start_lanes(active.device)
 
     def _changed(self, device: DeviceState) -> None:
         """Updates the scheduler after *device* was lost or has recovered."""
-        with self._wake:
+        with self._lock:
             self._models.update(device)
             if device.lost is None:
                 self._start_lanes(device)
@@ -517,7 +525,7 @@ class Executor:
         for lane in device.lanes:
             if lane not in self._serving and lane not in self._active:
                 self._serving.add(lane)
-                self._start(f"infer-{device.name}-{lane}", self._serve, lane)
+                self._start(f"infer-{device.name}-{lane}", self._serve, lane, device)
         if len(self._failover.devices) > 1 and _WATCH not in self._serving:
             self._serving.add(_WATCH)
             self._start(f"watch-{self.device}", self._watch)
@@ -534,8 +542,7 @@ class Executor:
         return self._jobs.add(requests)
 
     def _submit_alone(self, request: Request) -> None:
-        digest, now = request.model.digest, time.monotonic_ns()
-        model = next((known for known in self.models() if known.digest == digest), None)
+        now, model = time.monotonic_ns(), self._models.find(request.model)
         if model is None:
             self._report([Outcome(request, dropped="deadline")])
             return

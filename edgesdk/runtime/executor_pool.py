@@ -86,15 +86,14 @@ class ExecutorPool:
         finally:
             self._leaving.discard(model)
 
-    def submit_queued(self, request: Request, model: Runnable) -> bool:
+    def submit_queued(self, request: Request, model: Runnable, queue: LocalQueue) -> bool:
         """Queues a member's *request* for the loaded *model* as on a standalone node: without a
-        reservation, and with the camera's queue length and the application's weight.
+        reservation, and with the length and weight of *queue*.
 
-        Returns False, without taking the request, if it has no queue here. Runs on the dispatcher.
+        Returns False, without taking the request, if the queue cannot be opened.
         """
-        queue = None if request.terms is None else request.terms.queue
         with self._lock:
-            if queue is None or queue.closed or model in self._leaving:
+            if queue.closed or model in self._leaving:
                 return False
             if queue not in self._open:
                 if model not in self.executor.models():
@@ -104,7 +103,11 @@ class ExecutorPool:
                 except (AdmissionRefused, SchedulerFull):
                     return False
             request.stream, request.model = self._open[queue]
+        try:
             self.executor.submit(request)
+        except UsageError:  # the stream has just been closed
+            request.stream = NO_STREAM
+            return False
         return True
 
     def _close(self, queue: LocalQueue) -> None:

@@ -73,12 +73,10 @@ class ActiveBatch:
     requests: Sequence[Request]
     device: DeviceState
     now_ns: InitVar[int]
-    expected_ns: int = 0
     limit_ns: int = 0
 
     def __post_init__(self, now_ns: int) -> None:
-        self.expected_ns = max(0, self.batch.ends_ns - now_ns)
-        self.limit_ns = now_ns + 8 * self.expected_ns + _PATIENCE_NS
+        self.limit_ns = now_ns + 8 * max(0, self.batch.ends_ns - now_ns) + _PATIENCE_NS
 
 
 def _is_fault(error: BaseException | None) -> bool:

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_EXECUTIONS = 64  # cached per operator and camera
+_Offloads = dict[tuple[Execution, Execution | None], tuple[Offload, Provenance]]
 Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
 
 
@@ -123,14 +125,16 @@ class InferenceService:
         self._ledger = ledger
         self._post = post
         self._provenance: dict[tuple[str, str], Provenance] = {}
+        self._offloaded: dict[tuple[str, str], _Offloads] = {}
         self._decoders: dict[str, str] = {}
 
     def note_sources(self, sources: Mapping[str, Source], cameras: Iterable[str]) -> None:
         """Records the decoders of *cameras*, which are starting with these *sources*."""
         for camera in cameras:
             self._decoders[camera] = decoder_of(sources[camera])
-            for key in [key for key in self._provenance if key[1] == camera]:
-                del self._provenance[key]
+            for cache in (self._provenance, self._offloaded):
+                for key in [key for key in cache if key[1] == camera]:
+                    del cache[key]
 
     def close_member(self) -> None:
         """Stops routing requests to the member, and closes it. Any thread."""
@@ -209,18 +213,23 @@ class InferenceService:
         """Returns the provenance of *stage* when run on a peer or on another local device."""
         ran = outcome.execution
         assert ran is not None
-        offload = None
-        if ran.node:
-            mine = self._execution(stage.planned)
-            offload = Offload(
-                origin=self.name,
-                codec=ran.codec,
-                wire_ns=outcome.times.wire,
-                differs=None if mine is None else ran.differences(mine),
-            )
-        else:
+        if not ran.node:
             ran = msgspec.structs.replace(ran, node=self.name)
-        return provenance(stage.planned, ran, decoder=self._decoders[camera], offload=offload)
+            return provenance(stage.planned, ran, decoder=self._decoders[camera])
+        # Hashing the execution id costs more than the rest of a record.
+        key = stage.planned.id, camera
+        mine = self._execution(stage.planned)
+        known = self._offloaded.setdefault(key, {})
+        if (ran, mine) not in known:
+            if len(known) >= _EXECUTIONS:
+                known.clear()
+            differs = None if mine is None else ran.differences(mine)
+            offload = Offload(origin=self.name, codec=ran.codec, wire_ns=0, differs=differs)
+            decoder = self._decoders[camera]
+            known[ran, mine] = offload, provenance(stage.planned, ran, decoder=decoder)
+        offload, made = known[ran, mine]
+        offload = msgspec.structs.replace(offload, wire_ns=outcome.times.wire)
+        return msgspec.structs.replace(made, offload=offload)
 
     def box(self) -> BoxView:
         """Returns this node's capacity and load for the detector pool. Any thread."""

@@ -13,6 +13,7 @@ from edgesdk.snapshot import LATENCY_BOUNDS, HistogramView
 _SUB_BITS = 4
 _SUB = 1 << _SUB_BITS
 _BUCKETS = (64 - _SUB_BITS + 1) * _SUB
+_LONGEST_NS = (1 << 63) - 1
 _BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS)
 
 
@@ -30,12 +31,15 @@ class LatencyHistogram:
 
     def add(self, ns: int) -> None:
         """Counts one duration; a negative one (a clock that stepped) counts as 0."""
-        ns = min(max(ns, 0), (1 << 63) - 1)
-        self._buckets[_bucket(ns)] += 1
+        if not 0 <= ns <= _LONGEST_NS:
+            ns = 0 if ns < 0 else _LONGEST_NS
+        shift = ns.bit_length() - _SUB_BITS - 1
+        self._buckets[ns if ns < _SUB else shift * _SUB + (ns >> shift)] += 1
         self._bounded[bisect_left(_BOUNDS_NS, ns)] += 1
         self.count += 1
         self.total_ns += ns
-        self.maximum = max(self.maximum, ns)
+        if ns > self.maximum:
+            self.maximum = ns
 
     def view(self) -> HistogramView:
         """Returns the counts by :data:`LATENCY_BOUNDS`, in seconds, for monitoring."""
@@ -57,13 +61,6 @@ class LatencyHistogram:
     def ms(self, q: float) -> float | None:
         ns = self.quantile(q)
         return None if ns is None else round(ns / 1e6, 3)
-
-
-def _bucket(ns: int) -> int:
-    if ns < _SUB:
-        return ns
-    shift = ns.bit_length() - _SUB_BITS - 1
-    return (shift + 1) * _SUB + (ns >> shift) - _SUB
 
 
 def _upper(index: int) -> int:

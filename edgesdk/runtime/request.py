@@ -149,8 +149,7 @@ class PreparedInputs(NamedTuple):
     took_ns: int
 
 
-@dataclass(frozen=True, slots=True)
-class Times:
+class Times(msgspec.Struct, frozen=True):
     """Holds the stage times of one request, in nanoseconds.
 
     *prepare*, *infer* and *decode* are those of its batch. In a :class:`SerialBatch` they are its
@@ -163,6 +162,9 @@ class Times:
     infer: int = 0
     decode: int = 0
     wire: int = 0
+
+
+_NO_TIMES = Times()
 
 
 @dataclass(eq=False, slots=True)
@@ -268,7 +270,7 @@ class Outcome:
     values: Sequence[Any] | None = None
     dropped: str | None = None
     error: Exception | None = None
-    times: Times = field(default_factory=Times)
+    times: Times = _NO_TIMES
     execution: Execution | None = None
     batch_ns: int = 0
 
@@ -325,7 +327,7 @@ def batch_sizes(items: int, most: int) -> list[int]:
 
 def split_requests(requests: Sequence[Request], most: int) -> list[tuple[Request, ...]]:
     """Returns the requests of each batch, in order; a request may span several batches."""
-    if sum(len(request.pictures) for request in requests) <= most:
+    if sum([len(request.pictures) for request in requests]) <= most:
         return [tuple(requests)]
     jobs: list[list[Request]] = [[]]
     room = most

@@ -35,7 +35,7 @@ from edgesdk.runtime.latency import LatencyHistogram
 from edgesdk.runtime.ledger import Channel, End, Journal, key_of, read_tail
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline_stages import FrameTask, Missing, PendingResult, worst
-from edgesdk.runtime.request import Execution, version_of
+from edgesdk.runtime.request import Execution, Times, version_of
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import OutboxLimits
@@ -119,8 +119,8 @@ def record(
         outputs=None if outputs is None else {k: _json(v) for k, v in outputs.items()},
         provenance=list(made_by),
         timings_ns=times,
-        rung=max((rung.number for rung in rungs), default=0),
-        accuracy=round(math.prod((rung.accuracy for rung in rungs), start=1.0), 4),
+        rung=max(rung.number for rung in rungs) if rungs else 0,
+        accuracy=round(math.prod((r.accuracy for r in rungs), start=1.0), 4) if rungs else 1.0,
     )
 
 
@@ -235,10 +235,7 @@ class ResultStream:
         else:
             end, outputs = End("late" if now_ns > wanted.deadline_ns else "ok"), found
             self.latency.add(took)
-        parts = ("queue", "prepare", "infer", "decode", "wire")
-        spent = {part: sum(getattr(times, part) for times in task.times) for part in parts}
-        times = StageTimes(**spent, total=max(0, took))
-        rungs = task.rungs_of(app)
+        times, rungs = _total_times(task.times, took), task.rungs_of(app) if task.rungs else ()
         made = record(app, self.channel.camera, task.info, end, outputs, made_by, times, rungs)
         if outputs is None:
             declared = [(sink, made) for sink in dict.fromkeys(s for s, *_ in requested.sinks)]
@@ -267,6 +264,19 @@ class ResultStream:
         self._deliver(result, partial(self.channel.delivered, info))
 
 
+def _total_times(each: Iterable[Times], took_ns: int) -> StageTimes:
+    queue = prepare = infer = decode = wire = 0
+    for times in each:
+        queue += times.queue
+        prepare += times.prepare
+        infer += times.infer
+        decode += times.decode
+        wire += times.wire
+    return StageTimes(
+        queue=queue, prepare=prepare, infer=infer, decode=decode, wire=wire, total=max(0, took_ns)
+    )
+
+
 def _with_output(made: ResultRecord, output: str, value: Any) -> ResultRecord:
     """Returns a copy of the record *made* with one output and a distinct id, because a sink may
     receive several for one frame.
@@ -277,7 +287,8 @@ def _with_output(made: ResultRecord, output: str, value: Any) -> ResultRecord:
 def _unsayable(outputs: Mapping[str, Any]) -> str | None:
     """Returns why *outputs* cannot be encoded, or None. Custom operators may return any type."""
     for name, value in outputs.items():
-        if not _has_json_form(value):
+        built_in = isinstance(value, Detections) and not value.attributes
+        if not built_in and not _has_json_form(value):
             kind = type(value).__name__
             what = "and its content" if hasattr(value, "to_json") else "which"
             return f"output {name!r} is a {kind}, {what} has no JSON form"

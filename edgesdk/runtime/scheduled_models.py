@@ -12,7 +12,7 @@ from edgesdk.errors import UsageError
 if TYPE_CHECKING:
     from edgesdk.core.sched import Scheduler
     from edgesdk.runtime.failover import DeviceState, Failover
-    from edgesdk.runtime.request import Runnable
+    from edgesdk.runtime.request import ModelRef, Runnable
 
 
 class ScheduledModels:
@@ -28,6 +28,13 @@ class ScheduledModels:
 
     def __contains__(self, model: Runnable) -> bool:
         return model in self.numbers
+
+    def find(self, wanted: ModelRef) -> Runnable | None:
+        """Returns the model with the digest of *wanted*, or None. Needs no lock."""
+        for model in list(self.numbers):
+            if model is wanted or model.digest == wanted.digest:
+                return model
+        return None
 
     def add(self, model: Runnable, instances: Sequence[Runnable]) -> None:
         self._failover.know(model, instances)
