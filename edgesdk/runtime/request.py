@@ -149,7 +149,8 @@ class PreparedInputs(NamedTuple):
     took_ns: int
 
 
-class Times(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Times:
     """Holds the stage times of one request, in nanoseconds.
 
     *prepare*, *infer* and *decode* are those of its batch. In a :class:`SerialBatch` they are its
