@@ -108,7 +108,8 @@ def client(model: str, dtype: str, per_second: str, *endpoints: str) -> None:
     period = 1 / float(per_second) if float(per_second) else 0.0
 
     def ask(endpoint: str) -> None:
-        socket, name = zmq.Context.instance().socket(zmq.REQ), Path(model).name
+        socket: Any = zmq.Context.instance().socket(zmq.REQ)
+        name = Path(model).name
         socket.connect(endpoint)
         socket.send_json({"model_request": True, "model_name": name})
         if not json.loads(socket.recv())["model_available"]:
