@@ -81,8 +81,8 @@ class Program:
         return total
 
     def shared_megabytes(self) -> float:
-        maps = {one.path: one.size for one in self.process.memory_maps(grouped=False)}
-        return sum(os.stat(p).st_size for p in maps if p.startswith("/dev/shm/")) / 1e6
+        maps = {one.path: one.size for one in self.process.memory_maps()}
+        return sum(size for path, size in maps.items() if path.startswith("/dev/shm/")) / 1e6
 
     def stop(self) -> None:
         if self.process.poll() is None:
