@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[1]
 
 # What each part may import of edgesdk.
 BASE = {"errors", "values", "redaction", "records", "core"}
-BASE |= {"durations", "files", "toml"}  # these know of nothing
+BASE |= {"durations", "files", "spreadsheet", "toml"}  # these know of nothing
 BASE |= {"deprecated", "stores", "verbs"}
 SURFACES = {"cli", "schemas", "__init__", "__main__"}  # these may import all
 ALLOWED = {
@@ -26,6 +26,7 @@ ALLOWED = {
     "redaction": set(),
     "durations": set(),
     "files": set(),
+    "spreadsheet": set(),
     "verbs": set(),
     "toml": {"errors", "redaction"},
     "records": {"errors", "redaction"},
