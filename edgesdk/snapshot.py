@@ -329,6 +329,16 @@ class PastView(Protocol):
     suitable for the user.
     """
 
+    @property
+    def has_history(self) -> bool:
+        """Returns whether this node stores results itself; its peers may do so anyway."""
+        ...
+
+    def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
+        """Runs a read-only *operation* of :mod:`edgesdk.history.operations` on *node*, by default
+        this one. Raises EdgeError."""
+        ...
+
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its detection counts per time step."""
         ...

@@ -31,6 +31,11 @@ class PastPage:
         self._archive = Archive(root)
         self._plan = plan
 
+    has_history = True
+
+    def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
+        raise UsageError(f"unknown operation {operation!r}")
+
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its detection counts per time step."""
         step_ns = max(1, (end_ns - start_ns) // _STEPS)
