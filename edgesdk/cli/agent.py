@@ -1,6 +1,6 @@
 """``edgesdk agent``: runs a node from a configuration file until it is stopped.
 
-SIGHUP reloads the file. SIGTERM stops the node within two seconds.
+SIGHUP reloads the file. SIGTERM stops the node within two seconds, unless ``--drain`` is set.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import typer
 
 from edgesdk import deprecated
 from edgesdk.cli.interrupts import interrupts
-from edgesdk.cli.options import Json, ResultsFile, Verbose
+from edgesdk.cli.options import Json, ResultsFile, Verbose, duration_option
 from edgesdk.host.notify import ServiceManager
 from edgesdk.host.status import publish_status
 
@@ -56,6 +56,14 @@ def agent(
         bool,
         typer.Option("--install", help="Install and start a systemd service that starts at boot."),
     ] = False,
+    lease: Annotated[
+        float | None,
+        duration_option(least=1, help="Exit if no manager renews the node's lease for this long."),
+    ] = None,
+    drain: Annotated[
+        float,
+        duration_option(least=0, help="On SIGTERM, wait this long for a manager to take over."),
+    ] = 0.0,
 ) -> None:
     """Run a node from a configuration file until it is stopped.
 
@@ -77,7 +85,7 @@ def agent(
         install_service("agent", config)
         print(f"Log: journalctl -u edgesdk-agent. To remove the service: {removal('agent')}")
     else:
-        run_agent(config, out=out, as_json=as_json, verbose=verbose)
+        run_agent(config, out=out, as_json=as_json, verbose=verbose, lease_s=lease, drain_s=drain)
 
 
 def _check(file: Path, *, as_json: bool) -> None:
@@ -103,11 +111,14 @@ def run_agent(
     verbose: bool = False,
     for_owners: bool = False,
     started: Callable[[Agent], object] = lambda agent: None,
+    lease_s: float | None = None,
+    drain_s: float = 0.0,
 ) -> None:
     """Runs an agent from the file *config* until a signal stops it, then prints its summary.
 
     for_owners: use :func:`~edgesdk.log.log_for_owners` and print no summary.
     started: called once the agent is running.
+    lease_s, drain_s: see :class:`~edgesdk.runtime.lease.ManagerLease`.
     """
     import msgspec
 
@@ -138,7 +149,9 @@ def run_agent(
             publish_status(made[0].url)
             manager.ready()
             started(made[0].agent)
-            _supervise(made[0], manager)
+            _supervise(made[0], manager, lease_s)
+            if drain_s and interrupts.asked.is_set():
+                made[0].agent.lease.drain(drain_s, made[0].agent.has_assigned_work)
     finally:
         manager.stopping()
         if made and not interrupts.left_behind:
@@ -158,8 +171,9 @@ def run_agent(
     check_written(summary)
 
 
-def _supervise(running: RunningNode, manager: ServiceManager) -> None:
-    """Runs until SIGTERM or SIGINT, and reloads on SIGHUP. Raises EdgeError if the node fails."""
+def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> None:
+    """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP. Raises EdgeError
+    if the node fails."""
     from edgesdk.assembly.node import log_failed_reload
 
     def reload() -> None:
@@ -180,6 +194,8 @@ def _supervise(running: RunningNode, manager: ServiceManager) -> None:
     reloading = threading.Thread()
     while not interrupts.asked.wait(_LOOK_S):
         running.node.check()
+        if lease_s is not None and running.agent.lease.has_ended(lease_s):
+            return
         if running.node.seconds_silent < _STUCK_S:
             manager.alive()
         if interrupts.hung_up.is_set() and not reloading.is_alive():

@@ -15,11 +15,15 @@ from typing import TYPE_CHECKING
 
 from edgesdk.cluster.discovery import format_address, parse_address
 from edgesdk.cluster.pki import (
+    MAX_BUNDLE_BYTES,
     WARN_BEFORE,
     CertificateSubject,
     Credentials,
     certificate_problem,
+    is_mounted,
+    read_bounded,
     renewal_advice,
+    write_whole,
 )
 from edgesdk.cluster.pki_renewal import OnlineAuthority, is_due
 from edgesdk.cluster.renewal import answer_renewal, request_renewal
@@ -65,6 +69,8 @@ class CertificateKeeper:
         self._transport: Transport | None = None
         self._discovery: Discovery | None = None
         self._file_stamp = _stamp(self._file)
+        self._mounted: Path | None = None
+        self._mounted_stamp: tuple[int, ...] | None = None
         self._upkeep_key: object = None
         self._early_since: float | None = None
         self._asked_s, self._pause_s = float("-inf"), 0.0
@@ -76,6 +82,37 @@ class CertificateKeeper:
         self._logged: set[str] = set()
         self._closed = threading.Event()
         self._view = self._inspect(_now())
+
+    def copy_if_mounted(self, state: Path) -> None:
+        """Works on a copy in the folder *state* if the bundle is read-only, as a mounted Secret is.
+
+        The copy takes renewals and revocation lists. It is replaced when the mounted bundle is a
+        newer one or another member's. Call it before :meth:`start`.
+        """
+        if not is_mounted(self._file):
+            return
+        self._mounted, self._file = self._file, state / "mounted.bundle"
+        self._credentials.path, self._file_stamp = self._file, None
+        self._credentials.revocations.keep_in(state / "mounted.bundle.revoked")
+        self._reload()
+
+    def _copy(self, mounted: Path) -> None:
+        """Updates the working copy if *mounted* has changed. Raises BundleError."""
+        stamp = _stamp(mounted)
+        if stamp is None or stamp == self._mounted_stamp:
+            return
+        self._mounted_stamp = stamp
+        data = read_bounded(mounted, MAX_BUNDLE_BYTES, private=True)
+        given = Credentials.parse(data, mounted)
+        with suppress(BundleError):
+            held = Credentials.read(self._file)
+            is_same = (held.fingerprint, held.number) == (given.fingerprint, given.number)
+            is_revoked = given.revocations.revoked(held.certificate.serial_number)
+            if is_same and held.expires > given.expires and not is_revoked:
+                return
+        with suppress(OSError):  # the write reports it
+            self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(self._file, data, replace=True)
 
     def start(self, transport: Transport, discovery: Discovery | None) -> None:
         """Starts looking after the certificate on a thread. Call it before the others start."""
@@ -156,11 +193,13 @@ class CertificateKeeper:
             self._failure = f"certificates cannot be renewed: {error}"
 
     def _reload(self) -> None:
-        stamp = _stamp(self._file)
-        if stamp is None or stamp == self._file_stamp:
-            return
-        self._file_stamp = stamp
         try:
+            if self._mounted is not None:
+                self._copy(self._mounted)
+            stamp = _stamp(self._file)
+            if stamp is None or stamp == self._file_stamp:
+                return
+            self._file_stamp = stamp
             self._credentials.adopt(Credentials.read(self._file))
             self._failure = ""
         except BundleError as error:
@@ -308,8 +347,9 @@ class CertificateKeeper:
     def _advice(self) -> str:
         if self._is_in_pool():
             return "it is renewed as soon as this node reaches an up-to-date edgesdk serve"
+        file = self._mounted or self._file
         return (
-            f"copy a new bundle over {self._file.absolute()} (no restart is needed); "
+            f"copy a new bundle over {file.absolute()} (no restart is needed); "
             f"{renewal_advice(self._credentials.node_id)}"
         )
 

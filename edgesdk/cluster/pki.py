@@ -185,11 +185,16 @@ class Revocations:
         *,
         kept: Path | None = None,
     ) -> None:
-        self._authority, self._kept = authority, kept
+        self._authority = authority
         self._lock = threading.Lock()
         self._told: list[Callable[[], None]] = []
         self.number = 0
         self._take(first)
+        self.keep_in(kept)
+
+    def keep_in(self, kept: Path | None) -> None:
+        """Saves newer lists in the file *kept* from now on, and takes the list that is there."""
+        self._kept = kept
         if kept is not None and kept.exists():
             try:
                 data = read_bounded(kept, 2 * MAX_LIST_BYTES, private=False)
@@ -345,10 +350,7 @@ def read_bounded(path: Path, limit: int, *, private: bool) -> bytes:
         with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as stream:
             facts = os.fstat(stream.fileno())
             if private and facts.st_mode & 0o077:
-                raise BundleError(
-                    f"{path}: mode {stat.S_IMODE(facts.st_mode):04o}: other users can read its "
-                    f"private key; run: chmod 600 {path}"
-                )
+                _check_mounted(path, facts)
             if private and facts.st_uid not in (os.geteuid(), 0):
                 raise BundleError(
                     f"{path}: belongs to user {facts.st_uid}, who can read its private key; run: "
@@ -360,6 +362,27 @@ def read_bounded(path: Path, limit: int, *, private: bool) -> bytes:
     if len(data) > limit:
         raise BundleError(f"{path}: larger than {limit} bytes, so it was not written by edgesdk")
     return data
+
+
+def is_mounted(path: Path) -> bool:
+    """Returns whether *path* is in a Kubernetes volume or on a read-only file system."""
+    with contextlib.suppress(OSError):
+        return (path.parent / "..data").is_symlink() or bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    return False
+
+
+def _check_mounted(path: Path, facts: os.stat_result) -> None:
+    """Raises BundleError unless only a pod's own group can read a key: root owns the files of a
+    mounted Secret, and the pod reads them through its ``fsGroup``."""
+    remedy = f"run: chmod 600 {path}"
+    if is_mounted(path):
+        if facts.st_mode & 0o077 == 0o040 and facts.st_gid in (os.getegid(), *os.getgroups()):
+            return
+        remedy = "mount it with mode 0400, or for a Secret set defaultMode: 0440 and fsGroup"
+    raise BundleError(
+        f"{path}: mode {stat.S_IMODE(facts.st_mode):04o}: other users can read its private key; "
+        f"{remedy}"
+    )
 
 
 def write_whole(path: Path, data: bytes, *, mode: int = 0o600, replace: bool = False) -> None:

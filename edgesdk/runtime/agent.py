@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -26,6 +26,7 @@ from edgesdk.errors import Cancelled, ConfigError, EdgeError, ProgramError, Sink
 from edgesdk.files import write_atomically
 from edgesdk.graph import Application
 from edgesdk.runtime.inference_service import ClusterMember
+from edgesdk.runtime.lease import ManagerLease
 from edgesdk.runtime.model_manager import Progress, no_progress
 from edgesdk.runtime.node import Node
 from edgesdk.runtime.node_spec import Changes, state_directory
@@ -35,6 +36,7 @@ from edgesdk.runtime.operator_state import (
     States,
     export_states,
     import_states,
+    pause_cameras,
     states_of,
 )
 from edgesdk.runtime.pipeline import FrameHistory
@@ -226,6 +228,7 @@ def recall(
 
 class _Streams(msgspec.Struct, frozen=True):
     streams: list[tuple[str, str]]
+    pause_s: Annotated[float, msgspec.Meta(ge=0, le=86400)] = 0.0
 
 
 class _Results(msgspec.Struct, frozen=True):
@@ -251,6 +254,7 @@ class Agent:
 
     Attributes:
         on_reloaded: Called after each successful :meth:`reload`.
+        lease: Renewed by the manager that started this node, if any.
     """
 
     def __init__(
@@ -278,6 +282,7 @@ class Agent:
         self._cameras = {name: CameraConfig(uri=uri) for name, uri in (cameras or {}).items()}
         self._states: States = {}
         self.on_reloaded: Callable[[], object] = lambda: None
+        self.lease = ManagerLease()
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
         placer, stored = member(self, self._own), history(self._own)
         # A program that embeds a node outside a cluster must not take over this machine's streams.
@@ -451,11 +456,14 @@ class Agent:
 
     def take_states(self, document: Any) -> StateBundle:
         """Exports the operator states of ``{"streams": [[app, camera], ...]}``. The streams keep
-        running.
+        running, unless ``pause_s`` stops their cameras first, for that many seconds.
 
         Raises ConfigError if *document* is malformed.
         """
         asked = _read(document, _Streams)
+        if asked.pause_s:
+            cameras = [camera for _, camera in asked.streams]
+            pause_cameras(cameras, asked.pause_s, self.node.feeds, self.node.dispatcher)
         graphs = [feed.pipeline.graph for feed in self.node.feeds.values()]
         runner = self.node.inference.operator_runner
         return export_states(graphs, asked.streams, self.node.dispatcher, runner)
@@ -473,6 +481,12 @@ class Agent:
             begun = import_states(found, given.cameras, self.node.feeds, self.node.dispatcher)
             self._states = {key: left for key, left in found.items() if key[0] not in begun}
             return len(self._states) + sum(begun.values())
+
+    def has_assigned_work(self) -> bool:
+        """Returns whether this node runs assigned streams, or holds results for a manager."""
+        jobs = self.node.result_store.jobs
+        waiting = jobs is not None and any(one.pending for one in jobs.stats().values())
+        return waiting or bool(self._assigned.apps) or self._lock.locked()
 
     @property
     def assignments(self) -> NodeAssignment:

@@ -80,6 +80,7 @@ class CameraFeed:
         self._limit = frames
         self._on_incarnation = on_incarnation
         self._waits_until_ns = waits_until_ns
+        self._is_paused = False
         unknown = source.kind == "ring" or waits_until_ns > 0
         self._last: tuple[int, int] | None = None if unknown else (0, 0)
         self._sequence = 0  # of the newest frame that is counted; _last has the ring's numbers
@@ -222,10 +223,14 @@ class CameraFeed:
 
         Returns False if the camera has stopped waiting and its operators started without them.
         """
-        if self.done or time.monotonic_ns() >= self._waits_until_ns:
+        if self.done or self._is_paused or time.monotonic_ns() >= self._waits_until_ns:
             return False
         self._waits_until_ns = until_ns
         return True
+
+    def pause(self, until_ns: int) -> None:
+        """Skips frames until *until_ns*, because another node takes over the camera."""
+        self._waits_until_ns, self._is_paused = until_ns, True
 
     def broken(self, error: Exception) -> None:
         """Handles an exception from a poll: closes the ring and delays the next attempt."""

@@ -312,8 +312,9 @@ class Node(DeprecatedNodeMembers):
         Concurrent calls are serialised.
 
         *states* holds operator states from another node for the operators that start now. Cameras
-        in *awaiting* wait for their states until the time given there. Quarantined applications
-        are restarted, unless *keep_quarantine* is set and they are unchanged.
+        in *awaiting* wait for their states until the time given there, extended by the time spent
+        on loading. Quarantined applications are restarted, unless *keep_quarantine* is set and they
+        are unchanged.
 
         It raises the same errors as the constructor and :meth:`start`, and Cancelled if the node
         was stopped. After an error, the node is unchanged.
@@ -500,6 +501,7 @@ class Node(DeprecatedNodeMembers):
         assert was is not None
         after.check(before)
         self._reloads += 1
+        began_ns = time.monotonic_ns()
         since = after.since(before, self._since, self._reloads)
         plan = self._compile(after, since, progress, cancel)
         self.model_manager.check(plan.models)
@@ -521,7 +523,8 @@ class Node(DeprecatedNodeMembers):
                 if not self._stopping.is_set() and time.monotonic() < until:
                     self._finished.clear()  # there may be cameras again
                     store.everything, self._since = everything, since
-                    self._switch(found, awaiting)
+                    spent_ns = time.monotonic_ns() - began_ns
+                    self._switch(found, {c: ns + spent_ns for c, ns in awaiting.items()})
                     switched.set()
 
             dispatcher.call(go_over, _SWITCH_S)

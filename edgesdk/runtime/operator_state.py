@@ -38,6 +38,7 @@ MAX_STATE_BYTES = 64 << 10
 _MAX_BYTES = 768 << 10  # per transfer; a request holds 1 MiB
 _MAX_DEPTH = 16
 _WAIT_S = 4.0
+_IN_FLIGHT_S = 3.0
 WAIT_NS = 10_000_000_000
 """How long a camera waits for announced states."""
 
@@ -81,6 +82,30 @@ class StateBundle(msgspec.Struct, frozen=True, kw_only=True):
     cameras: list[str] = []
     taken_ns: int = 0
     boot: str = ""
+
+
+def pause_cameras(
+    cameras: Iterable[str],
+    seconds: float,
+    feeds: Mapping[str, CameraFeed],
+    dispatcher: FrameDispatcher,
+) -> None:
+    """Skips the frames of *cameras* for *seconds*, and waits briefly for those in flight.
+
+    A state that is exported afterwards covers exactly the frames that this node has reported.
+    *dispatcher* polls *feeds*. Call it from another thread.
+    """
+    here = [feeds[camera] for camera in cameras if camera in feeds]
+    until_ns = time.monotonic_ns() + int(seconds * 1e9)
+
+    def pause() -> None:
+        for feed in here:
+            feed.pause(until_ns)
+
+    dispatcher.call(pause, _WAIT_S)
+    end = time.monotonic() + _IN_FLIGHT_S
+    while any(feed.pipeline.open_tasks for feed in here) and time.monotonic() < end:
+        time.sleep(0.005)
 
 
 def export_states(
@@ -176,7 +201,12 @@ def import_states(
     here = {camera: feeds[camera] for camera in cameras if camera in feeds}
     claimed: list[str] = []
     until = time.monotonic_ns() + WAIT_NS
-    dispatcher.call(lambda: claimed.extend(c for c, f in here.items() if f.claim(until)), _WAIT_S)
+
+    def claim() -> None:
+        # States arrive a few cameras at a time, so every camera that still waits gets more time.
+        claimed.extend(c for c, feed in feeds.items() if feed.claim(until) and c in here)
+
+    dispatcher.call(claim, _WAIT_S)
     for camera in here.keys() - claimed:
         log.warning(
             "camera %s starts without its earlier state: it arrived too late from the previous "
