@@ -1,19 +1,9 @@
-"""Accounts, roles, passwords, sessions and API tokens.
-
-Only hashes of secrets are stored. Every account, including the first admin, is created without a
-password, and its owner sets one through a single-use link.
-"""
+"""The portal's accounts: roles, limits and API tokens."""
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-import os
-import re
 import secrets
 import sqlite3
-import threading
-import time
 from typing import Any
 
 import msgspec
@@ -21,7 +11,7 @@ from msgspec import UNSET, UnsetType
 
 from edgesdk.errors import PortalError
 from edgesdk.portal.database import Database
-from edgesdk.portal.throttle import SignInThrottle
+from edgesdk.web.passwords import Passwords, check_name, hash_secret
 
 __all__ = ["GUEST", "ROLES", "Accounts", "User"]
 
@@ -29,10 +19,6 @@ ROLES = ("viewer", "runner", "author", "admin")
 """Each role includes the previous ones. A *viewer* reads, a *runner* starts jobs, an *author*
 imports public cameras and uploads scripts, and an *admin* can do everything.
 """
-
-_SESSION_S = 14 * 86400
-_LEAST_PASSWORD = 10
-_WRONG = "name or password is wrong"
 
 
 class User(msgspec.Struct, frozen=True):
@@ -58,14 +44,14 @@ GUEST = User(None, "guest", "runner", 100)
 """The user of a demo portal who has not signed in."""
 
 
-class Accounts:
+class Accounts(Passwords):
     """Reads and changes accounts. Thread-safe."""
 
+    _database: Database
+
     def __init__(self, database: Database, *, guest: User | None = None) -> None:
-        self._database = database
+        super().__init__(database)
         self._guest = guest
-        self._throttle = SignInThrottle()
-        self._lock = threading.Lock()
 
     @property
     def database(self) -> Database:
@@ -90,7 +76,7 @@ class Accounts:
         tag: str = "",
     ) -> str:
         """Creates an account and returns the secret of its link. Raises PortalError."""
-        _check_name(name)
+        check_name(name)
         settings = _checked(role=role, most_cameras=most_cameras, most_usd=most_usd, tag=tag)
         try:
             done = self._database.read.execute(
@@ -102,88 +88,23 @@ class Accounts:
             raise PortalError(f"the account {name!r} already exists") from None
         return self.invite(done.lastrowid or 0)
 
-    def invite(self, user: int) -> str:
-        """Returns a single-use secret with which the account's owner sets a new password."""
-        secret = secrets.token_urlsafe(24)
-        self._change(user, "invitation = ?", _hash(secret))
-        return secret
-
-    def invite_named(self, name: str) -> str:
-        """Like :meth:`invite`, by account name. Raises PortalError if there is no such account."""
-        found = self._database.read.execute("SELECT id FROM user WHERE name = ?", [name]).fetchone()
-        if found is None:
-            known = ", ".join(user["name"] for user in self.listed())
-            raise PortalError(f"there is no account {name!r}; accounts: {known}", status=404)
-        return self.invite(found[0])
-
-    def accept(self, secret: str, password: str) -> str:
-        """Sets the password of the invited account, and ends its sessions, its token and the link.
-
-        Returns the secret of a new session. Raises PortalError.
-        """
-        if len(password) < _LEAST_PASSWORD:
-            raise PortalError(
-                f"the password is too short: expected at least {_LEAST_PASSWORD} characters"
-            )
-        hashed = _scrypt(password, os.urandom(16))
-        with self._database.write() as rows:
-            found = rows.execute(
-                "UPDATE user SET password = ?, invitation = NULL, token = NULL "
-                "WHERE invitation = ? RETURNING id",
-                [hashed, _hash(secret)],
-            ).fetchone()
-            if found is None:
-                raise PortalError(
-                    "this link has already been used, or was replaced by a newer one", status=403
-                )
-            rows.execute("DELETE FROM session WHERE user = ?", [found[0]])
-        with self._lock:
-            self._throttle.reset(found[0])
-        return self._begin(found[0], hashed)
-
-    def sign_in(self, name: str, password: str, client: str) -> str:
-        """Checks the password and returns the secret of a new session.
-
-        client: the client's address; empty if clients cannot be distinguished. Raises PortalError,
-        with status 429 after too many wrong passwords (see :class:`SignInThrottle`).
-        """
-        found = self._database.read.execute(
-            "SELECT id, password FROM user WHERE name = ?", [name]
-        ).fetchone()
-        with self._lock:
-            account = found["id"] if found else name.lower()[:64]
-            if not self._throttle.admit(account, client[:64], time.monotonic()):
-                raise PortalError("too many wrong passwords: try again in an hour", status=429)
-        known = found["password"] if found and found["password"] else _NOBODY
-        # Hash for unknown names too, so that timing does not reveal which accounts exist.
-        if not hmac.compare_digest(_scrypt(password, known[:16]), known) or known is _NOBODY:
-            raise PortalError(_WRONG, status=403)
-        with self._lock:
-            self._throttle.succeeded(found["id"], client[:64])
-        return self._begin(found["id"], known)
-
     def of_session(self, secret: str) -> User | None:
         """Returns the session's user. Without a valid session, returns the guest or None."""
-        row = self._database.read.execute(
-            "SELECT user.* FROM session JOIN user ON user.id = user WHERE session.id = ? "
-            "AND expires > ?",
-            [_hash(secret), time.time()],
-        ).fetchone()
+        row = self.session_row(secret)
         return _user(row) if row else self._guest
 
     def of_token(self, token: str) -> User | None:
         """Returns the user of an API token, or None."""
-        row = self._database.read.execute("SELECT * FROM user WHERE token = ?", [_hash(token)])
+        row = self._database.read.execute(
+            "SELECT * FROM user WHERE token = ?", [hash_secret(token)]
+        )
         found = row.fetchone()
         return _user(found) if found else None
-
-    def end_session(self, secret: str) -> None:
-        self._database.read.execute("DELETE FROM session WHERE id = ?", [_hash(secret)])
 
     def new_token(self, user: int) -> str:
         """Creates an API token, replacing the previous one."""
         token = secrets.token_urlsafe(32)
-        self._change(user, "token = ?", _hash(token))
+        self._change(user, "token = ?", hash_secret(token))
         return token
 
     def revoke_token(self, user: int) -> None:
@@ -238,30 +159,6 @@ class Accounts:
             done = rows.execute("DELETE FROM user WHERE id = ?", [user])
             _check_left(rows, done.rowcount, user)
 
-    def _begin(self, user: int, password: bytes) -> str:
-        """Starts a session, unless the hash *password* was replaced while it was being checked."""
-        secret = secrets.token_urlsafe(32)
-        now = time.time()
-        with self._database.write() as rows:
-            rows.execute("DELETE FROM session WHERE expires < ?", [now])
-            done = rows.execute(
-                "INSERT INTO session SELECT ?, id, ? FROM user WHERE id = ? AND password = ?",
-                [_hash(secret), now + _SESSION_S, user, password],
-            )
-        if not done.rowcount:
-            raise PortalError(_WRONG, status=403)
-        return secret
-
-    def _change(self, user: int, what: str, value: object) -> None:
-        done = self._database.read.execute(f"UPDATE user SET {what} WHERE id = ?", [value, user])
-        if not done.rowcount:
-            raise PortalError(f"there is no account {user}", status=404)
-
-
-def _check_name(name: str) -> None:
-    if not re.fullmatch(r"[^\s\x00-\x1f]{1,64}", name):
-        raise PortalError(f"the name {name[:70]!r}: expected 1 to 64 characters without spaces")
-
 
 def _checked(**settings: Any) -> dict[str, Any]:
     """Returns an account's *settings*, which include its role, as they are stored."""
@@ -292,15 +189,3 @@ def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
 def _user(row: sqlite3.Row) -> User:
     user = User(*(row[name] for name in User.__struct_fields__))
     return msgspec.structs.replace(user, tag="") if user.may("admin") else user
-
-
-def _hash(secret: str) -> bytes:
-    """Hashes a random secret. A fast hash is enough, because the secret cannot be guessed."""
-    return hashlib.sha256(secret.encode()).digest()
-
-
-def _scrypt(password: str, salt: bytes) -> bytes:
-    return salt + hashlib.scrypt(password.encode(), salt=salt, n=1 << 14, r=8, p=1)
-
-
-_NOBODY = _scrypt(secrets.token_hex(), bytes(16))

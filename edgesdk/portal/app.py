@@ -8,9 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from importlib.resources import files
 from string import Template
 from typing import Any
-from urllib.parse import urlsplit
 
-import msgspec
 from starlette import routing
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
@@ -26,12 +24,14 @@ from edgesdk.portal.camera_errors import without_addresses
 from edgesdk.records import encode
 from edgesdk.redaction import redact
 from edgesdk.web.guard import HostGuard
+from edgesdk.web.sign_in import check_origin, read_body, session_secret, sign_in_routes
 from edgesdk.web.tokens import bearer_token
 
 __all__ = ["make_portal_app"]
 
 _log = logging.getLogger("edgesdk.portal")
 
+_COOKIE = "edgesdk-portal"
 _PAGES = {"/": "cameras", "/jobs": "jobs", "/jobs/{id:int}": "jobs", "/settings": "settings"}
 _TYPES = {
     "css": "text/css",
@@ -40,16 +40,6 @@ _TYPES = {
     "html": "text/html",
 }
 _FILE = re.compile(r"[a-z_]+\.(css|js|json)")
-
-
-class _SignIn(msgspec.Struct, forbid_unknown_fields=True):
-    name: str
-    password: str
-
-
-class _Acceptance(msgspec.Struct, forbid_unknown_fields=True):
-    invitation: str
-    password: str
 
 
 def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
@@ -84,51 +74,6 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             raise PortalError(f"there is no page {name[:60]!r}", status=404)
         return _file(name)
 
-    async def sign_in(request: Request) -> Response:
-        """Signs in with ``name`` and ``password`` from the JSON body, and sets a session cookie
-        that is valid for 14 days.
-        """
-        given = await _read(request, _SignIn)
-        # Every connection comes from loopback; only the proxy can tell clients apart.
-        client = ""
-        if request.url.hostname in behind:
-            forwarded = ",".join(request.headers.getlist("x-forwarded-for"))
-            client = forwarded.rpartition(",")[2].strip()
-        return _begun(
-            request,
-            await run_in_threadpool(portal.accounts.sign_in, given.name, given.password, client),
-        )
-
-    async def accept(request: Request) -> Response:
-        """Accepts an invitation. The JSON body has the ``invitation`` secret and the account's new
-        ``password``. Sets a session cookie.
-        """
-        given = await _read(request, _Acceptance)
-        secret = await run_in_threadpool(portal.accounts.accept, given.invitation, given.password)
-        return _begun(request, secret)
-
-    async def sign_out(request: Request) -> Response:
-        """Ends the current session and deletes its cookie."""
-        _check_origin(request)
-        await run_in_threadpool(
-            portal.accounts.end_session, request.cookies.get(_cookie(request), "")
-        )
-        response = _json({})
-        response.delete_cookie(_cookie(request))
-        return response
-
-    def _begun(request: Request, secret: str) -> Response:
-        response = _json({})
-        response.set_cookie(
-            _cookie(request),
-            secret,
-            max_age=14 * 86400,
-            httponly=True,
-            samesite="strict",
-            secure=request.url.hostname in behind,
-        )
-        return response
-
     async def failed(request: Request, error: Exception) -> Response:
         if isinstance(error, EdgeError):
             status = error.status if isinstance(error, PortalError) else 502
@@ -142,9 +87,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             *(routing.Route(path, page(name)) for path, name in _PAGES.items()),
             routing.Route("/login", login_page),
             routing.Route("/page/{name}", static),
-            routing.Route("/api/login", sign_in, methods=["POST"]),
-            routing.Route("/api/invitation", accept, methods=["POST"]),
-            routing.Route("/api/logout", sign_out, methods=["POST"]),
+            *sign_in_routes(portal.accounts, _COOKIE, behind),
             *(
                 routing.Route(route.path, _endpoint(portal, route), methods=[route.method])
                 for route in ROUTES
@@ -179,10 +122,10 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
         if route.method == "GET":
             return await run_in_threadpool(answer, request, b"")
         if bearer_token(request) is None:  # Browsers send the cookie with cross-site requests too.
-            _check_origin(request)
+            check_origin(request)
         # Authorise first, so that an unauthorised client cannot upload a large body.
         await run_in_threadpool(allowed, request)
-        return await run_in_threadpool(answer, request, await _body(request, route.most_bytes))
+        return await run_in_threadpool(answer, request, await read_body(request, route.most_bytes))
 
     return endpoint
 
@@ -190,36 +133,7 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
 def _user(portal: Portal, request: Request) -> User | None:
     if (token := bearer_token(request)) is not None:
         return portal.accounts.of_token(token)
-    return portal.accounts.of_session(request.cookies.get(_cookie(request), ""))
-
-
-def _cookie(request: Request) -> str:
-    """Returns the cookie's name: browsers share cookies between the ports of a host."""
-    return f"edgesdk-portal-{request.url.port or 443}"
-
-
-def _check_origin(request: Request) -> None:
-    """Raises PortalError for a cross-origin request (CSRF protection)."""
-    origin = request.headers.get("origin")
-    if origin is not None and urlsplit(origin).netloc != request.headers.get("host"):
-        raise PortalError("cross-origin requests are not allowed", status=403)
-
-
-async def _read(request: Request, kind: type[Any]) -> Any:
-    _check_origin(request)
-    try:
-        return msgspec.json.decode(await _body(request, 10_000), type=kind)
-    except msgspec.DecodeError as error:
-        raise PortalError(f"invalid request: {error}") from None
-
-
-async def _body(request: Request, most: int) -> bytes:
-    data = bytearray()
-    async for chunk in request.stream():
-        data += chunk
-        if len(data) > most:
-            raise PortalError(f"the request is larger than {most >> 10} KB", status=413)
-    return bytes(data)
+    return portal.accounts.of_session(session_secret(request, _COOKIE))
 
 
 def _json(document: Any, status: int = 200) -> Response:

@@ -11,11 +11,11 @@ import httpx
 import pytest
 
 from edgesdk.errors import CaptureError, PortalError
-from edgesdk.portal import accounts
 from edgesdk.portal.camera_errors import Reasons, camera_error
 from edgesdk.portal.camera_list import read_camera_list
 from edgesdk.portal.snapshots import Snapshots
-from edgesdk.portal.throttle import PER_ACCOUNT, PER_CLIENT, WINDOW_S, SignInThrottle
+from edgesdk.web import passwords
+from edgesdk.web.throttle import PER_ACCOUNT, PER_CLIENT, WINDOW_S, SignInThrottle
 from tests.portal.conftest import RunningPortal
 from tests.waiting import PATIENCE, wait_for
 
@@ -151,14 +151,14 @@ def test_a_request_under_way_does_not_outlive_a_password_reset(
         yield b"}"
 
     assert old.post("/api/token", content=slow_body()).status_code == 401
-    scrypt = accounts._scrypt
+    scrypt = passwords._scrypt
 
     def reset_meanwhile(password: str, salt: bytes) -> bytes:
         if password == "another password":
             known.accept(known.invite(1), "a third password")
         return scrypt(password, salt)
 
-    monkeypatch.setattr(accounts, "_scrypt", reset_meanwhile)
+    monkeypatch.setattr(passwords, "_scrypt", reset_meanwhile)
     with pytest.raises(PortalError, match="wrong"):
         known.sign_in("anna", "another password", "")
 

@@ -1,0 +1,82 @@
+"""A versioned SQLite database that the threads of a web server share."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from edgesdk.errors import PortalError
+
+
+class SqliteFile:
+    """Opens or creates the database *file*. Thread-safe: each thread has its own connection.
+
+    schema: the initial SQL script, followed by one migration per version.
+    remedy: ends the message of the PortalError for a file that is damaged or has a newer format.
+    Such a file is left untouched.
+    """
+
+    def __init__(self, file: Path, schema: Sequence[str], *, remedy: str) -> None:
+        self._file = file
+        self._threads = threading.local()
+        self._writing = threading.RLock()
+        try:
+            if not file.exists():
+                file.touch(mode=0o600)
+            version = _stored_version(file)
+            if not 0 <= version <= len(schema):
+                raise PortalError(
+                    f"{file} has format version {version}, from a newer edgesdk; this one reads up "
+                    f"to version {len(schema)}. The file is unchanged: upgrade edgesdk, or {remedy}"
+                )
+            changes = "".join(schema[version:])
+            if changes:
+                change = f"BEGIN;{changes}PRAGMA user_version = {len(schema)};COMMIT;"
+                self.read.executescript(change)
+        except (sqlite3.Error, OSError) as error:
+            raise PortalError(f"{file}: {error}; {remedy}") from None
+
+    @property
+    def read(self) -> sqlite3.Connection:
+        """Returns this thread's connection, which autocommits outside :meth:`write`."""
+        found: sqlite3.Connection | None = getattr(self._threads, "connection", None)
+        if found is None:
+            found = sqlite3.connect(self._file, timeout=30, isolation_level=None)
+            found.row_factory = sqlite3.Row
+            found.execute("PRAGMA journal_mode = WAL")
+            found.execute("PRAGMA synchronous = NORMAL")
+            found.execute("PRAGMA mmap_size = 268435456")  # shares the page cache between threads
+            found.execute("PRAGMA foreign_keys = ON")
+            self._threads.connection = found
+        return found
+
+    @contextmanager
+    def write(self) -> Iterator[sqlite3.Connection]:
+        """Yields the connection for one transaction, which is rolled back if the block raises. A
+        nested block is part of the outer transaction.
+        """
+        with self._writing:
+            connection = self.read
+            if connection.in_transaction:
+                yield connection
+                return
+            connection.execute("BEGIN IMMEDIATE")
+            try:
+                yield connection
+            except BaseException:
+                connection.execute("ROLLBACK")
+                raise
+            connection.execute("COMMIT")
+
+
+def _stored_version(file: Path) -> int:
+    """Returns the format version without writing to *file*: an ordinary connection would set its
+    journal mode, and merge its write-ahead log on closing."""
+    # Without a log, "immutable" also keeps SQLite from creating one.
+    has_log = Path(f"{file.resolve()}-wal").exists()
+    uri = f"{file.absolute().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
+    with closing(sqlite3.connect(uri, uri=True, timeout=30)) as connection:
+        return int(connection.execute("PRAGMA user_version").fetchone()[0])
