@@ -26,7 +26,13 @@ from edgesdk.durations import (
     parse_space,
 )
 from edgesdk.errors import ConfigError, EdgeError, UsageError
-from edgesdk.listen import MEMBER_LISTEN_FORM, parse_listen, parse_member_listen
+from edgesdk.listen import (
+    MEMBER_LISTEN_FORM,
+    OPEN_LISTEN_FORM,
+    parse_listen,
+    parse_member_listen,
+    parse_open_listen,
+)
 from edgesdk.toml import read_text
 from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, nearest, read_struct
@@ -83,6 +89,13 @@ FrigateAddress = Annotated[
         r"^(tcp://[^\s/]+:[0-9]{1,5}|ipc:///\S+)\Z",
     ),
 ]
+OpenAddress = Annotated[str, _text(OPEN_LISTEN_FORM, 64)]
+PemFile = Annotated[str, _text("a PEM file's path")]
+HostName = Annotated[
+    str,
+    _text('a host name without a scheme or port, such as "nvr.example.com"', 253, r"^[\w.-]+\Z"),
+]
+_HOST_NAMES = 'a list of host names, such as ["nvr.example.com"]'
 _BACKENDS = 'a list of backend names, such as ["openvino"]'
 _DEVICES = 'a list of devices, such as "zmq:tcp://mac.local:5555"'
 _FRAMES = '"node", "site" or "cluster"'
@@ -123,12 +136,31 @@ class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         listen: ``HOST:PORT`` on loopback, such as ``"127.0.0.1:8080"``. Default: no server.
-        require_token: Require the token in ``web.token`` of the state folder from every client, on
-            every route.
+        require_token: Require the token in ``web.token`` of the state folder from every client of
+            ``listen`` and ``monitoring``, on every route.
+        remote: ``HOST:PORT`` on which other computers open the web UI, over HTTPS and with
+            sign-in, such as ``"0.0.0.0:8443"``. Default: no remote access.
+        certificate: PEM file with the certificate chain for ``remote``. Default: a self-signed
+            certificate.
+        key: PEM file with its private key, if that is not in the same file.
+        behind: Host names of an HTTPS reverse proxy. ``remote`` then serves plain HTTP to that
+            proxy, and still requires sign-in.
+        monitoring: ``HOST:PORT`` that serves only ``/healthz``, ``/readyz`` and ``/metrics``,
+            without authentication, such as ``"0.0.0.0:9440"``.
     """
 
     listen: ListenAddress | None = None
     require_token: Flag = False
+    remote: OpenAddress | None = None
+    certificate: PemFile | None = None
+    key: PemFile | None = None
+    behind: Annotated[tuple[HostName, ...], Meta(description=_HOST_NAMES)] = ()
+    monitoring: OpenAddress | None = None
+
+    @property
+    def has_ui(self) -> bool:
+        """Returns whether the web UI, and so its previews, are served."""
+        return self.listen is not None or self.remote is not None
 
 
 class OutboxConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -165,6 +197,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         keep: Retention period of its video and model outputs in ``[history]``, such as ``"7d"``.
             Default: no recording.
         place: Its location, for an application's ``where`` query.
+        title: Its display name in the web UI, such as ``"Front door"``. Default: its name.
     """
 
     uri: Annotated[str, _text('a source, such as "rtsp://host/stream" or "video.mp4"', 8192)]
@@ -175,6 +208,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     frames: Annotated[Literal["node", "site", "cluster"], Meta(description=_FRAMES)] = "cluster"
     keep: Duration | None = None
     place: Annotated[str, msgspec.Meta(max_length=200, description="a place's name")] = ""
+    title: Annotated[str, Meta(max_length=100, description="text of up to 100 characters")] = ""
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -296,7 +330,7 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
     http: MemberAddress | None = None
     model: Annotated[str, _text("a model's name", 256)] = "detect, has class person"
     mqtt: Annotated[str, _text('"mqtt://HOST[:PORT]"', 1024)] | None = None
-    mqtt_ca: Annotated[str, _text("a PEM file's path")] | None = None
+    mqtt_ca: PemFile | None = None
     authority: Folder | None = None
     tiles: Flag = False
     answer_limit: Duration | None = None
@@ -456,6 +490,7 @@ def _check(config: Config, mistakes: Mistakes) -> None:
                 parse_member_listen(address)
             except UsageError:
                 mistakes.add_value(path, address, MEMBER_LISTEN_FORM)
+    _check_web(config.web, mistakes)
     if config.history is not None:
         try:
             parse_space(config.history.free)
@@ -479,6 +514,20 @@ def _check(config: Config, mistakes: Mistakes) -> None:
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
             mistakes.add_value(("node", "backends", index), backend, "each backend once")
+
+
+def _check_web(web: WebConfig, mistakes: Mistakes) -> None:
+    for key in ("remote", "monitoring"):
+        try:
+            parse_open_listen(getattr(web, key) or "0.0.0.0:0")
+        except UsageError:  # noqa: PERF203
+            mistakes.add_value(("web", key), getattr(web, key), OPEN_LISTEN_FORM)
+    for key, needed in (("certificate", "remote"), ("key", "certificate"), ("behind", "remote")):
+        if getattr(web, key) and not getattr(web, needed):
+            mistakes.add(("web", key), f"web.{key} needs web.{needed}: add that, or remove it")
+    if web.behind and web.certificate:
+        words = "web.certificate is not used with web.behind: give the certificate to the proxy"
+        mistakes.add(("web", "certificate"), words)
 
 
 def _wrong_source(uri: str) -> str:
@@ -505,6 +554,7 @@ def join_paths(config: Config, directory: Path) -> Config:
     return replace(
         config,
         node=joined(config.node, "state", "cache"),
+        web=joined(config.web, "certificate", "key"),
         results=joined(config.results, "out"),
         cameras={n: replace(c, uri=_joined_source(c.uri, directory)) for n, c in cameras},
         apps={n: replace(a, app=_joined_application(a.app, directory)) for n, a in apps},

@@ -1,7 +1,8 @@
 """Validates listen addresses.
 
-The web UI and metrics have no TLS, so they are restricted to loopback. The ``[cluster]`` port
-requires mutual TLS, so it may listen on any address.
+A server without authentication is restricted to loopback. The ``[cluster]`` port requires mutual
+TLS and ``[web] remote`` requires sign-in, so they may listen on any address, as may
+``[web] monitoring``, which serves no images.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from edgesdk.errors import UsageError
 
 LISTEN_FORM = 'a loopback address and a port, such as "127.0.0.1:8080" or "[::1]:8080"'
 
+OPEN_LISTEN_FORM = 'an IP address of this machine (0.0.0.0: all) and a port, such as "0.0.0.0:8443"'
+
 MEMBER_LISTEN_FORM = (
     'an IPv4 address of this machine (0.0.0.0: all) and a port, such as "0.0.0.0:7440"; clusters '
     "support IPv4 only"
@@ -28,22 +31,29 @@ _FORM = re.compile(r"(?:\[(?P<v6>[^\]\s]+)\]|(?P<host>[^\s:/\[\]]*)):(?P<port>\d
 def parse_listen(text: str) -> tuple[str, int]:
     """Returns the host and port of *text*; port 0 selects a free port.
 
-    ``localhost`` always means 127.0.0.1. Raises UsageError for an invalid or non-loopback address,
-    because the web UI has no authentication.
+    ``localhost`` always means 127.0.0.1. Raises UsageError for an invalid or non-loopback address.
     """
     host, port = _taken_apart(text, LISTEN_FORM)
-    if host == "localhost":
-        host = "127.0.0.1"
     try:
         loopback = ipaddress.ip_address(host).is_loopback
     except ValueError:
         loopback = False
     if not loopback:
         raise UsageError(
-            f"cannot listen on {text!r}: expected {LISTEN_FORM}; the web UI has no password, so "
-            "it listens on loopback only (for remote access, use ssh -L)"
+            f"cannot listen on {text!r}: expected {LISTEN_FORM}; this server has no TLS, so it "
+            "listens on loopback only (other computers reach a node's web UI through "
+            '[web] remote = "0.0.0.0:8443", and the portal through a reverse proxy)'
         )
     return host, port
+
+
+def parse_open_listen(text: str) -> tuple[str, int]:
+    """Returns the host and port of *text*, for any numeric IP address. Raises UsageError."""
+    host, port = _taken_apart(text, OPEN_LISTEN_FORM)
+    try:
+        return str(ipaddress.ip_address(host)), port
+    except ValueError:
+        raise UsageError(f"cannot listen on {text!r}: expected {OPEN_LISTEN_FORM}") from None
 
 
 def parse_member_listen(text: str) -> tuple[str, int]:
@@ -52,8 +62,6 @@ def parse_member_listen(text: str) -> tuple[str, int]:
     Any numeric IPv4 address is allowed. Raises UsageError.
     """
     host, port = _taken_apart(text, MEMBER_LISTEN_FORM)
-    if host == "localhost":
-        host = "127.0.0.1"
     try:
         return str(ipaddress.IPv4Address(host)), port
     except ValueError:
@@ -82,4 +90,5 @@ def _taken_apart(text: str, form: str) -> tuple[str, int]:
     found = _FORM.fullmatch(text)
     if found is None or int(found["port"]) > 65535:
         raise UsageError(f"cannot listen on {text!r}: expected {form}")
-    return found["v6"] or found["host"], int(found["port"])
+    host = found["v6"] or found["host"]
+    return "127.0.0.1" if host == "localhost" else host, int(found["port"])

@@ -39,11 +39,12 @@ class HistogramView(msgspec.Struct, frozen=True, kw_only=True):
 
 class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     """Holds a camera's status. *uri* has no credentials; *reason* explains why it is
-    not streaming.
+    not streaming. *title* is its display name, or empty.
     """
 
     state: CameraState
     uri: str
+    title: str = ""
     reason: str | None = None
     frames: int = 0
     fps: float = 0.0
@@ -362,6 +363,19 @@ class PastView(Protocol):
     def query(self, sql: str) -> Mapping[str, Any]:
         """Runs one SELECT over stored results and returns ``columns`` and ``rows``."""
         ...
+
+
+class ClusterView(Protocol):
+    """Defines the cluster interface of the web UI. Thread-safe; calls may take seconds.
+
+    Return values are JSON-compatible. An EdgeError's message is suitable for the user.
+    """
+
+    def activity(self) -> Any:
+        """Returns the last hour of this node and its peers, and the nodes that did not answer."""
+
+    def diagnosis(self, node: str, camera: str, *, start: bool) -> Any:
+        """Returns the state of a camera's connection test; *start* begins a new one."""
 
 
 class NodeView(Protocol):

@@ -73,7 +73,7 @@ ALLOWED = {
     "deployment": BASE
     | {"capture", "cluster", "config", "graph", "history", "models", "runtime", "snapshot"},
     "assembly": BASE
-    | {"capture", "deployment", "inference", "isolation"}
+    | {"capture", "deployment", "diagnostics", "inference", "isolation"}
     | {
         "cluster",
         "config",
@@ -88,7 +88,8 @@ ALLOWED = {
     },
     "demo": BASE | {"cluster", "config", "host", "listen", "models", "runtime", "snapshot", "web"},
     "diagnostics": BASE
-    | {"capture", "cluster", "config", "inference", "integrations", "models", "runtime"},
+    | {"capture", "cluster", "config", "inference", "integrations", "models", "runtime"}
+    | {"snapshot"},
     "testing": BASE | {"inference"},
 }
 HEAVY = ("av", "cv2", "openvino", "onnxruntime", "ai_edge_litert", "starlette", "uvicorn", "typer")

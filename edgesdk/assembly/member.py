@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from edgesdk.config import ClusterConfig, Config, NodeConfig
     from edgesdk.deployment.service import DeploymentService
     from edgesdk.runtime.agent import Agent
+    from edgesdk.verbs import Verb
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ def member_of(
     config: Config,
     closing: ExitStack | None = None,
     deployments: Callable[[Credentials, Callable[[], list[Peer]]], DeploymentService] | None = None,
+    more_verbs: Mapping[str, Verb] | None = None,
 ) -> Member | None:
     """Creates the node's cluster member; None without a [cluster] table. Raises BundleError.
 
@@ -37,6 +39,7 @@ def member_of(
 
     closing: receives what must be closed when the node stops.
     deployments: creates the node's deployment service from its credentials and connected peers.
+    more_verbs: further requests that the node answers.
     """
     if config.cluster is None:
         return None
@@ -58,6 +61,7 @@ def member_of(
         **agent.verbs(),
         **history_verbs(config, lambda: agent.node),
         **membership_verbs(roster, lambda: member.peers()),
+        **(more_verbs or {}),
     }
     if folder is not None:
         verbs |= invitation_verbs(folder, credentials, config.cluster.listen)
@@ -76,6 +80,7 @@ def member_of(
         authority=authority,
     )
     member.is_removed = roster.is_removed
+    member.known_nodes = lambda: [name for _, name in roster.members()]
 
     def joined(peer: Peer) -> None:
         roster.note(peer)

@@ -10,9 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from edgesdk.assembly.cluster_view import ClusterOverview
 from edgesdk.assembly.history import chosen_cameras, history_of, with_cameras
 from edgesdk.assembly.member import member_of
 from edgesdk.assembly.results import ResultBuffer
+from edgesdk.assembly.web_listeners import WebListeners
 from edgesdk.config import Config, load_config
 from edgesdk.errors import ConfigError, DamagedBundle, EdgeError, UsageError
 from edgesdk.runtime.agent import Agent
@@ -32,7 +34,6 @@ if TYPE_CHECKING:
     from edgesdk.graph import Application
     from edgesdk.records import RunSummary
     from edgesdk.runtime import Node
-    from edgesdk.web import WebServer
 
 log = logging.getLogger(__name__)
 
@@ -124,8 +125,8 @@ class RunningNode:
         self._membership: Callable[[], MembershipView] | None = None
         self._ladders_ns: object = None
         self._buffer: ResultBuffer | None = None
-        self._web: WebServer | None = None
-        self._listen: str | None = None
+        self._overview = ClusterOverview(lambda: self.node)
+        self._web = WebListeners(lambda: self.node, self._overview)
         self._parts = ExitStack()
         self._lock = threading.RLock()  # guards the web server and the parts
         self._reloading = threading.Lock()
@@ -139,8 +140,17 @@ class RunningNode:
     @property
     def url(self) -> str | None:
         """Returns the web UI's address, with the actual port; None without ``[web] listen``."""
-        web = self._web
-        return None if web is None else web.url
+        return self._web.url("listen")
+
+    @property
+    def remote_url(self) -> str | None:
+        """Returns the address that ``[web] remote`` has bound, or None."""
+        return self._web.url("remote")
+
+    @property
+    def monitoring_url(self) -> str | None:
+        """Returns the address that ``[web] monitoring`` has bound, or None."""
+        return self._web.url("monitoring")
 
     @property
     def results_discarded(self) -> int:
@@ -220,7 +230,7 @@ class RunningNode:
 
     def _assemble(self, *, folder: Path | None, **options: Any) -> None:
         # Closed in reverse: the pool's servers, the node, and last the web UI, which reports on it.
-        self._parts.callback(self._serve_web, None)
+        self._parts.callback(self._web.close)
         if folder is None and isinstance(self._source, Path):
             folder = self._source.parent
         self.agent = Agent(
@@ -233,6 +243,7 @@ class RunningNode:
         )
         self._parts.callback(self.agent.stop)
         self._parts.callback(self._probe.close)
+        self._parts.callback(self._overview.close)
         if self._deployments is not None:
             self._parts.callback(self._deployments.close)
         self.agent.on_reloaded = self._reloaded
@@ -248,7 +259,7 @@ class RunningNode:
             return self._deployments
 
         try:
-            member = member_of(agent, config, self._parts, deployments)
+            member = member_of(agent, config, self._parts, deployments, self._overview.verbs())
         except DamagedBundle as error:
             if not config.cameras and config.serve is None:
                 raise  # without the cluster, it would have nothing to do
@@ -269,7 +280,9 @@ class RunningNode:
         return status if is_open and is_same else None
 
     def _reloaded(self) -> None:
-        self._move_web()
+        with self._lock:
+            if not self._stopping.is_set():
+                self._web.reload()
         if self._deployments is not None:
             self._deployments.reloaded()
 
@@ -286,7 +299,9 @@ class RunningNode:
         if self._deployments is not None:
             self._deployments.start()
         node.restoring = False
-        self._serve_web(node.config.web.listen)
+        self._overview.start()
+        with self._lock:
+            self._web.start()
         if self.agent.standing:
             threading.Thread(target=self._refresh, name="refresh", daemon=True).start()
 
@@ -341,32 +356,9 @@ class RunningNode:
 
             servers = IntegrationServers(node, node.config.serve, boxes=boxes)
             self._parts.callback(servers.close)
+            self._overview.pool_latency = servers.detection.latency.view
             if member is not None:
                 servers.pool.is_removed = member.is_removed
-
-    def _move_web(self) -> None:
-        with self._lock:
-            try:
-                if not self._stopping.is_set():
-                    self._serve_web(self.node.config.web.listen)
-            except EdgeError as error:
-                log.error("the web UI stays at its previous address: %s", error)
-
-    def _serve_web(self, listen: str | None) -> None:
-        """Serves the web UI on *listen* and closes the previous server. Raises UsageError."""
-        with self._lock:
-            if listen == self._listen:
-                return
-            fresh = None
-            if listen is not None:
-                from edgesdk.assembly.web_ui import web_server
-
-                fresh = web_server(self.node, listen)
-                fresh.start()
-                log.info("metrics, health and previews: %s", fresh.url)
-            if self._web is not None:
-                self._web.close()
-            self._web, self._listen = fresh, listen
 
 
 def log_failed_reload(error: Exception) -> None:

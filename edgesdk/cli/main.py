@@ -35,6 +35,7 @@ COMMANDS = {
     "top": ("top:app", "Show the live status of a pool or cluster."),
     "run": ("run:run", "Run applications on cameras, video files or recordings."),
     "agent": ("agent:agent", "Run a node from a configuration file."),
+    "account": ("account:account", "Let someone sign in to a node's web UI."),
     "deploy": ("deploy:deploy", "Deploy an application to a cluster's cameras, or roll it back."),
     "undeploy": ("deploy:undeploy", "Remove a deployed application."),
     "apps": ("deploy:apps", "Show each application's version and state on each node."),
@@ -58,7 +59,7 @@ COMMANDS = {
 GROUPS = {
     "Getting started": ("demo", "doctor"),
     "Detector pool": ("serve", "join", "invite", "top"),
-    "Applications": ("run", "agent", "graph"),
+    "Applications": ("run", "agent", "account", "graph"),
     "Deployment": ("deploy", "undeploy", "apps", "cameras"),
     "Recordings": ("query", "why", "forget"),
     "Models": ("models", "bench", "ladder"),

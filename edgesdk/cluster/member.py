@@ -51,6 +51,7 @@ from edgesdk.cluster.model_placer import ModelPlacer
 from edgesdk.cluster.model_sync import ModelSync
 from edgesdk.cluster.node_scheduler import NodeScheduler
 from edgesdk.cluster.offload import FrameBatcher, OffloadClient, OffloadServer
+from edgesdk.cluster.peer_requests import PeerRequests
 from edgesdk.cluster.status import (
     GroupCounts,
     LinkStatus,
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
     from edgesdk.cluster.pki import Credentials
     from edgesdk.cluster.transport import Caller
+    from edgesdk.cluster.transport_client import Addressee
     from edgesdk.config import ClusterConfig
     from edgesdk.core.sched import Reservation
     from edgesdk.runtime import Node
@@ -122,11 +124,15 @@ class Member:
         self._verbs = dict(verbs or {})
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
+        self._names: dict[int, str] = {}
         self.on_joined: Callable[[Peer], None] = lambda peer: None
         """Called on the transport's thread for each peer that connects. Must not block."""
         self.is_removed: Callable[[str], bool] = lambda name: False
         self.known_nodes: Callable[[], list[str]] = list  # also those that are offline
         """Returns whether the node of that name was removed from the cluster."""
+        self.known_nodes: Callable[[], list[str]] = list
+        """Returns the names of all peers that were ever met and not removed."""
+        self.peer_requests = PeerRequests(self.peers, self._request, lambda: self.known_nodes())
         self.bans = PeerBanList(self.started_ns, who=self._name, banned=self._banned)
         self._told_ns: int | None = None
         self._refresh_ns = 0
@@ -144,9 +150,7 @@ class Member:
         self.model_placer = ModelPlacer(node, self.scheduler, self._look_at_models)
         self.model_sync = ModelSync(
             node.registry,
-            lambda peer, verb, body, seconds: self.transport.request(
-                peer, verb, body, timeout=seconds
-            ),
+            self._request,
             peers=self.peers,
             # On a real accelerator, only loading the model shows whether it runs.
             runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
@@ -175,9 +179,7 @@ class Member:
             lambda: node.pipeline_manager.identities,
             lambda function, seconds: node.dispatcher.call(function, seconds),
             peers=self.peers,
-            ask=lambda peer, verb, body, seconds: self.transport.request(
-                peer, verb, body, timeout=seconds
-            ),
+            ask=self._request,
         )
         self.offload_server = OffloadServer(
             self.scheduler, node.name, claimed=self._claim, who=self._name
@@ -366,6 +368,15 @@ class Member:
 
     def peers(self) -> list[Peer]:
         return list(self._peers.values())
+
+    def groups_sent(self) -> dict[str, int]:
+        """Returns the number of frame groups sent to each peer that ever got one, by name."""
+        sent = self.offload_client.counts.sent.copy()
+        self._names |= {peer.number: peer.node_id for peer in self.peers()}
+        return {self._names[n]: count for n, count in sent.items() if n in self._names}
+
+    def _request(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
+        return self.transport.request(peer, verb, body, timeout=seconds)
 
     def _close(self) -> None:
         self.certificates.close()

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.pool_devices import explain_failure, with_remedy
 from edgesdk.integrations.tiles import TiledRequest
+from edgesdk.runtime.latency import LatencyHistogram
 from edgesdk.runtime.model_session import KnownModel
 from edgesdk.runtime.request import ImageRegion, Outcome, Request, Terms
 from edgesdk.snapshot import BoxView, ClientView
@@ -92,6 +93,8 @@ class DetectionService:
         self._clients: dict[str, _Client] = {}
         self.gone: Counter[str] = Counter()
         """Empty responses of disconnected clients, by reason."""
+        self.latency = LatencyHistogram()
+        """The response times of the requests that got a result."""
         self.given_up = ""
         """Why a client has stopped sending requests, until one is served again; otherwise empty."""
         self.missing: tuple[str, ...] = ()
@@ -304,6 +307,7 @@ class DetectionService:
             if outcome.values is not None and now <= deadline_ns:
                 node = "" if outcome.execution is None else outcome.execution.node
                 counts.answered += 1
+                self.latency.add(took)
                 self._worked.add(card.digest)
                 self._run_errors.pop(card.digest, None)
                 counts.elsewhere += bool(node)

@@ -476,7 +476,7 @@ class Node(DeprecatedNodeMembers):
         self, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
     ) -> dict[str, KnownModel]:
         standing = self._standing or self.placed
-        held = plan.shares_pixels or self.inference.observers or self.config.web.listen is not None
+        held = plan.shares_pixels or self.inference.observers or self.config.web.has_ui
         self._loader.serial_ns = _SERIAL_HELD_NS if held else _SERIAL_NS
         load = self.model_manager.own
         return prepare_models(plan, load, self.registry, progress, cancel, standing=standing)

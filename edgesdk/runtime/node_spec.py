@@ -259,7 +259,7 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
     is_ignored = {
         "[cluster]": config.cluster is not None and not member,
         "[serve]": config.serve is not None,
-        "[web]": config.web.listen is not None,
+        "[web]": config.web.has_ui or config.web.monitoring is not None,
         "[history]": config.history is not None and not history,
         **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},
         **{f"apps.{name}.where": app.where is not None for name, app in config.apps.items()},

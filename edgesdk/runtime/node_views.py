@@ -146,6 +146,7 @@ def _camera_view(node: Node, camera: str) -> CameraView:
     feed, status, told = _camera(node, camera)
     return CameraView(
         **told,
+        title=node.spec.cameras[camera].title,
         fps=status.fps,
         incarnations=feed.incarnation if feed else 0,
         width=status.width,

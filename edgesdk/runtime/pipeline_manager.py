@@ -215,7 +215,7 @@ class PipelineManager:
             pipeline,
             config.slots,
             config.queue,
-            keeps_pixels=pipeline.keep_pixels or diff.spec.config.web.listen is not None,
+            keeps_pixels=pipeline.keep_pixels or diff.spec.config.web.has_ui,
             spare=_SPARE_SLOTS if self._standing else 0,
         )
         demand = FrameDemand(rates=rates_needed(source, pipeline.graph))

@@ -1,4 +1,4 @@
-"""Serves a node's metrics, health and web UI on loopback."""
+"""Serves a node's metrics, health and web UI."""
 
 from __future__ import annotations
 

@@ -11,21 +11,26 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 # Pages may load only same-origin resources, and other origins may not embed them.
 _HEADERS = (
     (b"content-security-policy", b"default-src 'none'; script-src 'self'; style-src 'self'; "
-     b"img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
-     b"frame-ancestors 'none'"),
+     b"img-src 'self' data: blob:; media-src 'self' blob:; connect-src 'self'; base-uri 'none'; "
+     b"form-action 'none'; frame-ancestors 'none'"),
     (b"cross-origin-resource-policy", b"same-origin"),
     (b"x-content-type-options", b"nosniff"),
     (b"referrer-policy", b"no-referrer"),
     (b"cache-control", b"no-store"),
 )  # fmt: skip
+_WRONG_HOST = "this host name is not allowed: use localhost, or the name of the reverse proxy\n"
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[^:]+)(?::[0-9]{1,5})?")
 
 
 class HostGuard:
-    """Rejects requests whose host is not in *names* (DNS rebinding), and adds security headers."""
+    """Rejects requests whose host is not in *names* (DNS rebinding), and adds security headers.
 
-    def __init__(self, app: ASGIApp, names: Iterable[str]) -> None:
+    any_host: admit every host, for a server whose certificate and cookies already bind its name.
+    """
+
+    def __init__(self, app: ASGIApp, names: Iterable[str], *, any_host: bool = False) -> None:
         self._app = app
+        self._any_host = any_host
         own = {f"[{name}]" if ":" in name else name.lower() for name in names}
         self._names = {"localhost", "127.0.0.1", "[::1]", *own}
 
@@ -38,7 +43,7 @@ class HostGuard:
         if scope["type"] != "http":
             return
         if not self._is_own(scope):
-            answer = PlainTextResponse("this host name is not allowed: use localhost\n", 421)
+            answer = PlainTextResponse(_WRONG_HOST, 421)
             await answer(scope, receive, guarded)
             return
         await self._app(scope, receive, guarded)
@@ -48,4 +53,4 @@ class HostGuard:
         if len(hosts) != 1:
             return False
         found = _HOST.fullmatch(hosts[0].decode("latin-1"))
-        return found is not None and found["name"].lower() in self._names
+        return found is not None and (self._any_host or found["name"].lower() in self._names)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 import threading
+import weakref
 from typing import Any
 
 import uvicorn
@@ -13,13 +15,15 @@ from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
 from edgesdk.errors import UsageError
-from edgesdk.listen import parse_listen
-from edgesdk.snapshot import NodeView, PastView
+from edgesdk.listen import parse_listen, parse_open_listen
+from edgesdk.snapshot import ClusterView, NodeView, PastView
 from edgesdk.web.access import CONNECTION_STATE, WebAccess
 from edgesdk.web.app import make_app
 from edgesdk.web.preview import PreviewHub
 
 _CONNECTIONS = 64
+_EXPOSED_CONNECTIONS = 128
+_CONNECTIONS_PER_CLIENT = 48
 _HEAD_BYTES = 16 << 10
 _SEND_BYTES = 128 << 10
 _REQUEST_S = 10.0
@@ -30,13 +34,28 @@ _CLOSE_S = 1.0
 class HttpServer:
     """Serves *app* on *listen* (``"127.0.0.1:8080"``; port 0 takes a free one) in a thread.
 
-    Raises UsageError for an address beyond loopback, and, in :meth:`start`, for one that is taken.
+    exposed: allow an address beyond loopback. The caller is then responsible for authentication.
+    tls: serve HTTPS with this context.
+    proxied: all connections come from a reverse proxy, so there is no limit per client address.
+
+    Raises UsageError for an invalid address, and, in :meth:`start`, for one that is taken.
     """
 
-    def __init__(self, app: ASGIApp, listen: str) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        listen: str,
+        *,
+        exposed: bool = False,
+        tls: ssl.SSLContext | None = None,
+        proxied: bool = False,
+    ) -> None:
         self._app = app
         self._listen = listen
-        self._host, self._port = parse_listen(listen)
+        self._host, self._port = (parse_open_listen if exposed else parse_listen)(listen)
+        self._tls = tls
+        self._connections = _EXPOSED_CONNECTIONS if exposed else _CONNECTIONS
+        self._per_client = _CONNECTIONS_PER_CLIENT if exposed and not proxied else None
         self._server: uvicorn.Server | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -45,7 +64,7 @@ class HttpServer:
     def url(self) -> str:
         """Returns the server's address, once started: ``http://127.0.0.1:8080``."""
         host = f"[{self._host}]" if ":" in self._host else self._host
-        return f"http://{host}:{self._port}"
+        return f"{'http' if self._tls is None else 'https'}://{host}:{self._port}"
 
     def start(self) -> None:
         """Starts to listen; when this returns, requests are answered."""
@@ -62,11 +81,13 @@ class HttpServer:
             server_header=False,
             # Any local client could otherwise choose its address by X-Forwarded-For.
             proxy_headers=False,
-            limit_concurrency=_CONNECTIONS,
+            limit_concurrency=self._connections,
             h11_max_incomplete_event_size=_HEAD_BYTES,
             timeout_keep_alive=_KEEP_ALIVE_S,
             timeout_graceful_shutdown=1,
         )
+        config.load()
+        config.ssl = self._tls
         self._server = uvicorn.Server(config)
         self._thread = threading.Thread(
             target=self._serve, args=(self._server, listener), name="web", daemon=True
@@ -89,7 +110,7 @@ class HttpServer:
 
     def _bind(self) -> socket.socket:
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
-        listener = socket.socket(family, socket.SOCK_STREAM)
+        listener = _BoundedListener(family, 2 * self._connections, self._per_client)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             # Inherited by connections. A small buffer keeps stale frames from queuing for a slow
@@ -123,8 +144,23 @@ class HttpServer:
         """Ends streaming responses. Called in the event loop's thread."""
 
 
-class WebServer(HttpServer):
-    """Serves *view* and the recordings in *past* on *listen*.
+class PreviewServer(HttpServer):
+    """Serves an application with live previews from *hub*, and ends them when it closes."""
+
+    def __init__(self, app: ASGIApp, listen: str, hub: PreviewHub, **options: Any) -> None:
+        super().__init__(app, listen, **options)
+        self._hub = hub
+
+    def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
+        super()._serve(server, listener)
+        self._hub.close()
+
+    def _hang_up(self) -> None:
+        self._hub.end()
+
+
+class WebServer(PreviewServer):
+    """Serves *view*, the recordings in *past* and the activity of *cluster* on *listen*.
 
     *access* decides which clients are admitted. The default is this process's user and root.
     Previews are rendered on demand from the latest frame, so they never block the node.
@@ -137,17 +173,33 @@ class WebServer(HttpServer):
         past: PastView | None = None,
         *,
         access: WebAccess | None = None,
+        cluster: ClusterView | None = None,
     ) -> None:
-        self._hub = PreviewHub(view)
-        host = parse_listen(listen)[0]
-        super().__init__(make_app(view, self._hub, host, past, access=access), listen)
+        hub, host = PreviewHub(view), parse_listen(listen)[0]
+        app = make_app(view, hub, host, past, access=access, cluster=cluster)
+        super().__init__(app, listen, hub)
 
-    def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
-        super()._serve(server, listener)
-        self._hub.close()
 
-    def _hang_up(self) -> None:
-        self._hub.end()
+class _BoundedListener(socket.socket):
+    """Closes new connections beyond a limit.
+
+    Uvicorn counts a connection only after its TLS handshake. Clients that never finish one could
+    otherwise use up the file descriptors that the node's cameras need.
+    """
+
+    def __init__(self, family: socket.AddressFamily, most: int, per_client: int | None) -> None:
+        super().__init__(family, socket.SOCK_STREAM)
+        self._most, self._per_client = most, per_client or most
+        self._clients: weakref.WeakKeyDictionary[socket.socket, str] = weakref.WeakKeyDictionary()
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        connection, address = super().accept()
+        clients = [client for known, client in self._clients.items() if known.fileno() >= 0]
+        if len(clients) >= self._most or clients.count(address[0]) >= self._per_client:
+            connection.close()
+            raise ConnectionAbortedError  # asyncio then waits for the next connection
+        self._clients[connection] = address[0]
+        return connection, address
 
 
 class _PatientProtocol(H11Protocol):

@@ -163,8 +163,9 @@ def test_the_example_in_the_manual_is_valid():
         (
             "[web]\nlisten = '0.0.0.0:80'",
             'node.toml:2: web.listen = "0.0.0.0:80": expected a loopback address and a port, '
-            'such as "127.0.0.1:8080" or "[::1]:8080"; the web UI has no password, so '
-            "it listens on loopback only (for remote access, use ssh -L)",
+            'such as "127.0.0.1:8080" or "[::1]:8080"; this server has no TLS, so it '
+            "listens on loopback only (other computers reach a node's web UI through "
+            '[web] remote = "0.0.0.0:8443", and the portal through a reverse proxy)',
         ),
         (
             "[cluster]\nbundle = 'b'\nlisten = '0.0.0.0'",

@@ -15,7 +15,7 @@ from tests.waiting import wait_for
 def test_an_address_that_others_can_reach_is_refused_since_the_page_asks_for_no_password(
     scene, listen
 ):
-    with pytest.raises(UsageError, match="no password"):
+    with pytest.raises(UsageError, match="loopback only"):
         WebServer(scene, listen)
 
 

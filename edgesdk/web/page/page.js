@@ -1,5 +1,7 @@
 // The node's live page: cameras, application results, devices and sinks.
 
+import { element, readJson, showNavigation, showState } from "/common.js";
+import { diagnosisPanel } from "/diagnosis.js";
 import { show as showPool } from "/pool.js";
 import { open } from "/viewer.js";
 
@@ -11,27 +13,10 @@ let newest = { cameras: {} };
 let wanted = new URLSearchParams(location.hash.slice(1)).get("camera"); // a camera that a link opens at once
 
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
-const stateClass = {
-  streaming: "good", delivering: "good", connecting: "", starting: "", ended: "", closed: "",
-  stalled: "warn", reconnecting: "warn", retrying: "warn",
-};
 const endings = ["ok", "late", "dropped", "failed"];
-
-function element(tag, className, text) {
-  const made = document.createElement(tag);
-  if (className) made.className = className;
-  if (text !== undefined) made.textContent = text;
-  return made;
-}
 
 function copy(id) {
   return document.getElementById(id).content.firstElementChild.cloneNode(true);
-}
-
-function pill(target, state) {
-  target.textContent = state;
-  target.classList.remove("good", "warn", "bad");
-  if (stateClass[state]) target.classList.add(stateClass[state]);
 }
 
 function duration(seconds) {
@@ -43,9 +28,8 @@ function duration(seconds) {
 
 function newCard(name) {
   const card = copy("camera");
-  card.querySelector(".name").textContent = name;
+  card.querySelector(".reason").after(diagnosisPanel(newest.node, name));
   const image = card.querySelector("img");
-  image.alt = `live view of ${name}`;
   // A browser opens six connections to a host, and each stream keeps one: the rest are stills.
   const live = cards.size < streams;
   const source = `/preview/${encodeURIComponent(name)}.${live ? "mjpg" : "jpg"}`;
@@ -96,7 +80,10 @@ function showCamera(name, now) {
   if (!cards.has(name)) cards.set(name, newCard(name));
   const card = cards.get(name);
   const camera = now.camera;
-  pill(card.querySelector(".state"), camera.state);
+  card.querySelector(".name").textContent = camera.title || name;
+  card.querySelector("img").alt = `live view of ${camera.title || name}`;
+  card.querySelector(".diagnosis").hidden = camera.state === "streaming" || !camera.reason;
+  showState(card.querySelector(".state"), camera.state);
   const size = camera.width ? `${camera.width}×${camera.height} ${camera.codec || ""} · ` : "";
   const damaged = camera.damaged ? ` · ${number.format(camera.damaged)} damaged` : "";
   card.querySelector(".facts").textContent = `${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} frames${damaged} · ${camera.uri}`;
@@ -126,7 +113,7 @@ function showSinks(sinks) {
   const rows = Object.values(sinks).map((sink) => {
     const row = element("tr");
     const state = element("span", "pill");
-    pill(state, sink.state);
+    showState(state, sink.state);
     const cell = element("td");
     cell.append(state);
     row.append(element("td", "", sink.name), cell);
@@ -169,18 +156,11 @@ function show(now, pool) {
   document.getElementById("none").hidden = cards.size > 0 || pool !== null;
   showProblems(now.devices, now.health);
   showSinks(now.sinks);
-  document.getElementById("past").hidden = !now.past;
-}
-
-async function read(path) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(5000) });
-  if (!answer.ok) throw new Error(answer.statusText);
-  return answer.json();
 }
 
 async function poll() {
   try {
-    const [now, detection] = await Promise.all(["/cameras", "/pool"].map(read));
+    const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
     show(now, detection.pool);
     showWarnings(detection.membership?.warnings ?? []);
   } catch {
@@ -191,4 +171,5 @@ async function poll() {
   setTimeout(poll, period);
 }
 
+showNavigation();
 poll();

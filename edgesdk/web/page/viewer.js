@@ -167,8 +167,8 @@ export function open(name, camera) {
   aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
   frame.style.setProperty("--aspect", aspect);
   board.setAttribute("viewBox", `0 0 ${1000 * aspect} 1000`);
-  viewer.querySelector("h2").textContent = name;
-  image.alt = `live view of ${name}`;
+  viewer.querySelector("h2").textContent = camera.title || name;
+  image.alt = `live view of ${camera.title || name}`;
   image.src = streamOf(name);
   kind = "";
   points = [];

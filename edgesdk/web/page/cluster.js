@@ -1,0 +1,85 @@
+// The cluster page: the last hour of every node, offloaded work, and the cameras' states.
+
+import { Chart } from "/cluster_charts.js";
+import { showFlow } from "/cluster_flow.js";
+import { element, readJson, showNavigation, showState } from "/common.js";
+import { diagnosisPanel } from "/diagnosis.js";
+
+const POLL_MS = 5000;
+const number = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
+const charts = [...document.querySelectorAll("[data-series]")].map((card) => new Chart(card.lastElementChild, card.dataset.series));
+const cameraList = document.querySelector("#cameras ul");
+const cameraRows = new Map();
+let nodes = [];
+
+function newCameraRow(node, name) {
+  const row = element("li");
+  row.append(element("b", "name"), element("span", "facts quiet"), element("span", "pill state"), element("p", "reason"), diagnosisPanel(node, name));
+  cameraList.append(row);
+  return row;
+}
+
+// Rows are updated in place, so that a diagnosis and the keyboard's focus survive.
+function showCameras() {
+  const present = new Set();
+  for (const { node, cameras } of nodes) {
+    for (const camera of cameras) {
+      const key = `${node}/${camera.name}`;
+      present.add(key);
+      if (!cameraRows.has(key)) cameraRows.set(key, newCameraRow(node, camera.name));
+      const part = (selector) => cameraRows.get(key).querySelector(selector);
+      const isStreaming = camera.state === "streaming";
+      part(".name").textContent = camera.title || camera.name;
+      part(".facts").textContent = isStreaming ? `${node} · ${number.format(camera.fps)} fps` : node;
+      showState(part(".state"), camera.state);
+      Object.assign(part(".reason"), { textContent: camera.reason, hidden: !camera.reason });
+      part(".diagnosis").hidden = isStreaming;
+    }
+  }
+  for (const [key, row] of cameraRows) {
+    if (present.has(key)) continue;
+    row.remove();
+    cameraRows.delete(key);
+  }
+  document.querySelector("#cameras > p").hidden = present.size > 0;
+}
+
+function showAbsent(absent) {
+  const lines = Object.entries(absent).map(([node, reason]) => `${node} did not answer: ${reason}`);
+  const list = document.getElementById("absent");
+  list.hidden = lines.length === 0;
+  // Screen readers announce every change of an alert.
+  if (list.textContent !== lines.join("")) list.replaceChildren(...lines.map((line) => element("p", "", line)));
+}
+
+function showOffloading() {
+  document.querySelector("#flow > p").hidden = showFlow(document.querySelector("#flow svg"), nodes) > 0;
+}
+
+function showStatus(text, tone) {
+  Object.assign(document.getElementById("status"), { textContent: text, className: `pill ${tone}` });
+}
+
+function show(activity) {
+  nodes = activity.nodes;
+  const absent = Object.keys(activity.absent).length;
+  const total = nodes.length + absent;
+  document.getElementById("node").textContent = nodes[0].node;
+  if (absent) showStatus(`${nodes.length} of ${total} nodes`, "warn");
+  else showStatus(total === 1 ? "1 node" : `${total} nodes`, "good");
+  showAbsent(activity.absent);
+  for (const chart of charts) chart.show(nodes, activity.step_seconds);
+  showOffloading();
+  showCameras();
+}
+
+async function poll() {
+  setTimeout(poll, POLL_MS);
+  if (document.hidden) return;
+  const activity = await readJson("/cluster/activity").catch(() => showStatus("node not responding", "bad"));
+  if (activity) show(activity);
+}
+
+addEventListener("resize", showOffloading);
+showNavigation();
+poll();

@@ -1,0 +1,49 @@
+// What all pages of the node's web UI share: requests, navigation and small DOM helpers.
+
+const TIMEOUT_MS = 10000;
+const PAGES = [["/", "Live"], ["/events", "Events"], ["/past", "Recordings"], ["/cluster", "Cluster"]];
+const TONES = { streaming: "good", delivering: "good", stalled: "warn", reconnecting: "warn", retrying: "warn", failed: "bad" };
+
+export function element(tag, className, text) {
+  const made = document.createElement(tag);
+  if (className) made.className = className;
+  if (text !== undefined) made.textContent = text;
+  return made;
+}
+
+// Shows the state of a camera or sink in target, which has the class "pill".
+export function showState(target, state) {
+  target.textContent = state;
+  target.classList.remove("good", "warn", "bad");
+  if (TONES[state]) target.classList.add(TONES[state]);
+  return target;
+}
+
+// Returns a JSON response, or throws an Error with the server's message. options are those of fetch.
+export async function readJson(path, options = {}) {
+  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options });
+  // Only the server with sign-in marks its refusals; the local one asks for a token instead.
+  if (answer.status === 401 && answer.headers.has("X-Sign-In")) {
+    location.assign(`/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+  }
+  if (!answer.ok) throw new Error((await answer.text()).trim() || answer.statusText);
+  return answer.json();
+}
+
+// Fills the header's <nav>, with a sign-out button for a client that has signed in.
+export async function showNavigation() {
+  const nav = document.querySelector("header nav");
+  nav.replaceChildren(...PAGES.map(([path, name]) => {
+    const link = Object.assign(element("a", "", name), { href: path });
+    if (path === location.pathname) link.setAttribute("aria-current", "page");
+    return link;
+  }));
+  const { account } = await readJson("/cameras").catch(() => ({}));
+  if (!account) return;
+  const button = Object.assign(element("button", "link", "Sign out"), { type: "button", title: `Signed in as ${account}` });
+  button.addEventListener("click", async () => {
+    await fetch("/api/logout", { method: "POST" });
+    location.assign("/login");
+  });
+  nav.append(button);
+}
