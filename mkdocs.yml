@@ -64,6 +64,7 @@ nav:
       - evaluation.md
       - programs.md
       - history.md
+      - events.md
       - identify.md
       - accuracy.md
       - backbones.md
@@ -74,6 +75,7 @@ nav:
       - isolation.md
       - agent.md
       - backends.md
+      - web-ui.md
       - monitoring.md
       - upgrade.md
       - troubleshooting.md
@@ -82,6 +84,7 @@ nav:
       - profile.md
       - planner.md
       - manage.md
+      - kubernetes.md
       - portal.md
   - Reference:
       - configuration.md

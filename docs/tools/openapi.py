@@ -39,10 +39,14 @@ def documents() -> dict[str, Any]:
         "Node",
         "Served on `[web] listen` or `run --web`, on loopback. `/metrics`, `/healthz` and "
         "`/readyz` are open to all local users. The other routes admit the node's user, root, and "
-        "clients with the token in `web.token` in the state folder.",
+        "clients with the token in `web.token` in the state folder. On `[web] remote`, every route "
+        "needs that token or a session, from the portal's routes `/api/login`, `/api/invitation` "
+        "and `/api/logout`. `[web] monitoring` serves only the three open routes.",
     )
     node["security"] = [{}, {"token": []}]
-    for method, path, handler in _routes(make_app(unused, unused, "127.0.0.1", unused)):
+    for method, path, handler in _routes(
+        make_app(unused, unused, "127.0.0.1", unused, cluster=unused)
+    ):
         if handler.__name__ != "page":
             _add(node, method, path, handler)
 

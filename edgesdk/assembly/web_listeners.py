@@ -76,9 +76,8 @@ class WebListeners:
         else:
             self._replace(server, fresh, _port(getattr(before, key)) == _port(address))
         self._running[key] = web, fresh
-        log.info("%s: %s", _PURPOSES[key], fresh.url)
-        if key == "remote":
-            self._parts.announce(web, fresh.url)
+        url = self._parts.announce(web, fresh.url) if key == "remote" else fresh.url
+        log.info("%s: %s", _PURPOSES[key], url)
 
     def _replace(self, server: HttpServer, fresh: HttpServer, same_port: bool) -> None:
         if not same_port:

@@ -85,16 +85,14 @@ class WebParts:
             tls.load_certificate(self._tls, certificate, key)
         return self._tls
 
-    def announce(self, web: WebConfig, url: str) -> None:
-        """Stores the address for sign-in links, given the *url* that the remote server bound."""
+    def announce(self, web: WebConfig, url: str) -> str:
+        """Stores and returns the address for browsers, given the *url* that the server bound."""
         host = web.behind[0] if web.behind else _lan_address(url)
         port = "" if web.behind else f":{urlsplit(url).port}"
-        host = f"[{host}]" if ":" in host else host
+        public = f"https://[{host}]{port}" if ":" in host else f"https://{host}{port}"
         is_self_signed = not web.behind and web.certificate is None
         try:
-            self._accounts.advertise(
-                f"https://{host}{port}", self._fingerprint if is_self_signed else ""
-            )
+            self._accounts.advertise(public, self._fingerprint if is_self_signed else "")
         except PortalError as error:  # a full disk must not stop the cameras
             _log.warning("signing in to the web UI may fail: %s", error)
         if not self._accounts.names():
@@ -102,6 +100,7 @@ class WebParts:
                 "nobody can sign in to the web UI yet; run: edgesdk account NAME --state %s",
                 self._state,
             )
+        return public
 
     @cached_property
     def _past(self) -> PastView | None:

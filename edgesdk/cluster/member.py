@@ -128,7 +128,6 @@ class Member:
         self.on_joined: Callable[[Peer], None] = lambda peer: None
         """Called on the transport's thread for each peer that connects. Must not block."""
         self.is_removed: Callable[[str], bool] = lambda name: False
-        self.known_nodes: Callable[[], list[str]] = list  # also those that are offline
         """Returns whether the node of that name was removed from the cluster."""
         self.known_nodes: Callable[[], list[str]] = list
         """Returns the names of all peers that were ever met and not removed."""

@@ -65,7 +65,7 @@ def node_routes(
                 "health": now.health,
                 "devices": now.devices,
                 "sinks": now.sinks,
-                "past": past is not None,
+                "past": past is not None and past.has_history,
                 "account": request.scope.get("user"),
             }
         )
