@@ -43,6 +43,7 @@ def member_of(
     """
     if config.cluster is None:
         return None
+    from edgesdk.cluster.lease import lease_verbs
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.roster import Roster
     from edgesdk.cluster.verbs import handler_of, invitation_verbs, membership_verbs
@@ -61,6 +62,7 @@ def member_of(
         **agent.verbs(),
         **history_verbs(config, lambda: agent.node),
         **membership_verbs(roster, lambda: member.peers()),
+        **lease_verbs(agent.lease, credentials, lambda *peer: member.transport.reach(*peer)),
         **(more_verbs or {}),
     }
     if folder is not None:
@@ -80,6 +82,7 @@ def member_of(
         authority=authority,
     )
     member.is_removed = roster.is_removed
+    member.certificates.copy_if_mounted(state_directory(config.node))
     member.known_nodes = lambda: [name for _, name in roster.members()]
 
     def joined(peer: Peer) -> None:

@@ -17,6 +17,8 @@ from edgesdk.cli.options import (
     Driver,
     Image,
     Json,
+    KubernetesFile,
+    Namespace,
     Peers,
     Region,
     WheelAddress,
@@ -27,7 +29,7 @@ from edgesdk.errors import UsageError
 from edgesdk.planner import Plan, solve
 from edgesdk.provision.apply import FleetRun, apply_plan
 from edgesdk.provision.budget import Account, Budget
-from edgesdk.provision.fleet import ManageDocument
+from edgesdk.provision.fleet_report import ManageDocument
 from edgesdk.provision.local import LocalProcesses
 from edgesdk.provision.manager import (
     managed_streams,
@@ -35,12 +37,17 @@ from edgesdk.provision.manager import (
 )
 from edgesdk.provision.plan_input import problem_and_input
 from edgesdk.provision.provider import Provider
-from edgesdk.provision.sources import cloud_machines, existing_nodes
+from edgesdk.provision.sources import (
+    cloud_machines,
+    existing_nodes,
+    kubernetes_jobs,
+    kubernetes_settings,
+)
 from edgesdk.records import print_line
 
 __all__ = ["managed_streams"]
 
-_PROVIDERS = ("local", "cluster", "cloud")
+_PROVIDERS = ("local", "cluster", "kubernetes", "cloud")
 
 
 def manage(
@@ -49,7 +56,7 @@ def manage(
         Argument(metavar="FILE", help="Plan file whose streams have an application and cameras."),
     ],
     provider: Annotated[
-        str, Option(metavar="NAME", help="Source of the machines: local, cluster or cloud.")
+        str, Option(metavar="NAME", help="Source of machines: local, cluster, kubernetes or cloud.")
     ] = "local",
     apply: Annotated[
         bool,
@@ -90,6 +97,8 @@ def manage(
     wheel: WheelAddress = None,
     seconds: Annotated[float, duration_option(help="Time limit for planning, in seconds.")] = 5.0,
     as_json: Json = False,
+    namespace: Namespace = None,
+    kubernetes: KubernetesFile = None,
 ) -> None:
     """Apply a plan: start machines, then monitor, migrate and scale.
 
@@ -100,12 +109,14 @@ def manage(
     Example:
       edgesdk manage fleet.toml
       edgesdk manage fleet.toml --apply --provider local
+      edgesdk manage fleet.toml --apply --provider kubernetes --image my/edgesdk:1
     """
     if provider not in _PROVIDERS:
         raise UsageError(f"--provider {provider!r}: expected one of {', '.join(_PROVIDERS)}")
     if not period > 0:
         raise UsageError(f"--period is {period:g}; expected seconds above 0")
     problem, given = problem_and_input(file)
+    pods = kubernetes_settings(kubernetes, image, namespace) if provider == "kubernetes" else None
     if duration == 0:  # Only terminate an earlier run's instances, even if its programs are gone.
         streams, found = [], Plan((), 0, 0, "feasible")
     else:
@@ -133,6 +144,9 @@ def manage(
             limits = {m.name: m.limit for m in problem.machines}
             source = local = LocalProcesses(folder, limits, results=False)
             operator = local.operator
+        elif pods is not None:
+            source = jobs = kubernetes_jobs(pods, problem, given.machines, folder, duration, _tell)
+            operator = jobs.operator
         else:
             operator = operator_of(bundle)
             if provider == "cluster":
@@ -155,9 +169,11 @@ def _show_dry_run(found: Plan, document: ManageDocument) -> None:
     kinds = ", ".join(f"{count} x {kind}" for kind, count in document.machines.items())
     cost = f"${found.usd_per_hour:.3f} per hour"
     print(f"dry run: would use {kinds} of {document.provider}, {cost}")
-    for machine in found.machines:
-        held = sorted(camera for camera, id_ in document.where.items() if id_ == machine.id)
-        print(f"  {machine.id}: {', '.join(held)}")
+    held: dict[str, list[str]] = {machine.id: [] for machine in found.machines}
+    for camera, id_ in sorted(document.where.items()):
+        held[id_].append(camera)
+    for id_, cameras in held.items():
+        print(f"  {id_}: {', '.join(cameras)}")
     print("run again with --apply to apply the plan")
 
 

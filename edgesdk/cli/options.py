@@ -121,7 +121,15 @@ Region = Annotated[
 ]
 Image = Annotated[
     str | None,
-    Option("--image", metavar="ID", help="Cloud provider: machine image of the instances."),
+    Option("--image", metavar="ID", help="Machine image (cloud) or container image (kubernetes)."),
+]
+Namespace = Annotated[
+    str | None,
+    Option("--namespace", metavar="NAME", help="Kubernetes provider: namespace of the pods."),
+]
+KubernetesFile = Annotated[
+    Path | None,
+    Option("--kubernetes", metavar="FILE", help="Kubernetes provider: settings (TOML or JSON)."),
 ]
 WheelAddress = Annotated[
     str | None,

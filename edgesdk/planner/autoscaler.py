@@ -206,8 +206,10 @@ class Autoscaler:
         self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
     ) -> None:
         """Releases empty machines, and one machine whose streams will fit elsewhere for a while."""
-        for machine in np.flatnonzero(fleet.there).tolist():
-            if not len(rooms.streams_on(machine)) and self._may_go(now_s, fleet, machine):
+        is_used = np.zeros(len(fleet.there), bool)
+        is_used[rooms.machine[fleet.active & (rooms.machine != NOWHERE)]] = True
+        for machine in np.flatnonzero(fleet.there & ~is_used).tolist():
+            if self._may_go(now_s, fleet, machine):
                 rooms.takes[machine] = False
                 found.releases.append(machine)
         far = np.maximum(rooms.need, fleet.forecast(self.settings.far_s))
@@ -287,6 +289,21 @@ class RunningFleet:
     @property
     def resources(self) -> int:
         return int(self.need.shape[1])
+
+    def reserve(self, machines: int) -> None:
+        """Makes sure that there are slots for this many more machines."""
+        if np.count_nonzero(~self.there) < machines:
+            more = max(machines, len(self.there))
+            for name in ("there", "kind", "capacity", "price", "began_s", "ready_s"):
+                old = getattr(self, name)
+                setattr(self, name, np.pad(old, [(0, more)] + [(0, 0)] * (old.ndim - 1)))
+
+    def streams_by_machine(self) -> dict[int, list[int]]:
+        """Returns the streams of each machine slot that has any, in ascending order."""
+        order = np.argsort(self.machine, kind="stable")
+        slots, starts = np.unique(self.machine[order], return_index=True)
+        groups = zip(slots.tolist(), np.split(order, starts[1:]), strict=False)
+        return {slot: streams.tolist() for slot, streams in groups if slot != NOWHERE}
 
     def used(self) -> Floats:
         """Returns what the streams on each machine need now, shape (machines, resources)."""

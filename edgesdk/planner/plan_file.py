@@ -125,6 +125,19 @@ class LoadEntry(msgspec.Struct, frozen=True, kw_only=True):
     needs: Amounts
 
 
+class KubernetesEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """The table ``[machines.NAME.kubernetes]``: where the type's pods run, and their devices.
+
+    *node_selector* replaces the instance type and region that a priced type selects. *tolerations*
+    are as in a PodSpec. *resources* are extended resources, such as ``{"nvidia.com/gpu" = 1}``.
+    """
+
+    node_selector: dict[Words, Text] | None = None
+    tolerations: tuple[dict[str, Any], ...] = ()
+    resources: dict[Words, Whole] = {}
+    runtime_class: Words | None = None
+
+
 class MachineEntry(msgspec.Struct, frozen=True, kw_only=True):
     """The table ``[machines.NAME]``: a machine type. *existing* machines cost nothing.
 
@@ -144,6 +157,7 @@ class MachineEntry(msgspec.Struct, frozen=True, kw_only=True):
     limit: Count | None = None
     existing: bool = False
     device: Text = ""
+    kubernetes: KubernetesEntry = KubernetesEntry()
 
 
 class LinkEntry(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import hashlib
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 
 from edgesdk.cluster.pki import Credentials
+from edgesdk.files import write_atomically
 from edgesdk.planner import Plan, Problem
 from edgesdk.provision.budget import Account, Budget
-from edgesdk.provision.fleet import FleetController, ManageDocument
+from edgesdk.provision.fleet import FleetController
 from edgesdk.provision.fleet_observer import ManagedStream
+from edgesdk.provision.fleet_report import ManageDocument
 from edgesdk.provision.manager import (
     collecting_results,
     final_report,
@@ -23,7 +27,9 @@ from edgesdk.provision.manager import (
     release_machines,
 )
 from edgesdk.provision.programs import ProgramSender
-from edgesdk.provision.provider import Provider
+from edgesdk.provision.provider import Provider, WatchedProvider
+
+_STOPPED_S = 60.0
 
 
 class FleetRun(NamedTuple):
@@ -38,6 +44,28 @@ class FleetRun(NamedTuple):
     jobs: list[str]
     period: float
     duration: float | None
+
+
+class _AppliedPlan:
+    """Remembers in *file* which problem the fleet was planned for.
+
+    Autoscaling and drains move streams away from the plan. A manager that restarts with the same
+    problem leaves them there. Without the file, it returns them to the plan, with their state.
+    """
+
+    def __init__(self, file: Path, run: FleetRun) -> None:
+        facts = run.problem, [stream.name for stream in run.streams]
+        self._file = file
+        self._digest = hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()
+        self.is_same = False
+        with suppress(OSError):
+            self.is_same = file.read_bytes() == self._digest.encode()
+            if not self.is_same:
+                file.unlink()
+
+    def save(self) -> None:
+        with suppress(OSError):
+            write_atomically(self._file, self._digest.encode())
 
 
 def apply_plan(
@@ -73,6 +101,11 @@ def apply_plan(
             results=True,
         )
         manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, tell)
+        if isinstance(machines, WatchedProvider):
+            applied = _AppliedPlan(folder / "applied.sha256", run)
+            manage = partial(
+                manage, changed=machines.changed, resume=applied.is_same, on_settled=applied.save
+            )
         began = time.monotonic()
         terminates = source.spends and run.duration is not None
         if terminates:  # pending launch requests must finish, or instances would leak
@@ -80,6 +113,9 @@ def apply_plan(
                 manage()
             finally:
                 release_machines(source, account, tell)
+                waits = isinstance(machines, WatchedProvider) and not stop.is_set()
+                if waits and not cast(WatchedProvider, machines).wait_until_stopped(_STOPPED_S):
+                    tell("some machines are still shutting down")
         else:
             interruptibly(manage)  # an unresponsive machine must not block the exit
         document = msgspec.structs.replace(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -38,13 +39,23 @@ class Budget:
         self.billed_s = billed_s
         self._ended = 0.0
         self._running: dict[str, tuple[float, float]] = {}
+        self._due: tuple[float, float] | None = None  # a time, and the dollars committed then
 
     def may_rent(self, price: float, now_s: float) -> bool:
         """Returns whether the budget allows another machine at *price* dollars per hour."""
         return self.committed(now_s) + price * self.billed_s / 3600 <= self.usd + 1e-9
 
     def rented(self, machine: str, price: float, now_s: float) -> None:
+        if self._due is not None and self._due[0] == now_s and machine not in self._running:
+            self._due = now_s, self._due[1] + self._cost(price, now_s, now_s)
+        else:
+            self._due = None
         self._running[machine] = (price, now_s)
+
+    @contextmanager
+    def batched(self) -> Iterator[None]:
+        """Groups many changes, so that a stored budget is written once."""
+        yield
 
     def knows(self, machine: str) -> bool:
         """Returns whether the machine is being paid for."""
@@ -59,11 +70,14 @@ class Budget:
         """Ends the payment for a machine; unknown ones are ignored."""
         price, since = self._running.pop(machine, (0.0, now_s))
         self._ended += self._cost(price, since, now_s)
+        self._due = None
 
     def committed(self, now_s: float) -> float:
         """Dollars that are due even if every machine is terminated now."""
-        running = (self._cost(price, since, now_s) for price, since in self._running.values())
-        return self._ended + sum(running)
+        if self._due is None or self._due[0] != now_s:  # a whole plan is launched at one time
+            running = (self._cost(price, since, now_s) for price, since in self._running.values())
+            self._due = now_s, self._ended + sum(running)
+        return self._due[1]
 
     def must_stop(self, now_s: float, within_s: float) -> list[str]:
         """Returns the machines to terminate because the budget cannot cover their next period.
@@ -113,6 +127,7 @@ class Account(Budget):
     def __init__(self, path: Path, usd: float, *, billed_s: float = 3600.0) -> None:
         super().__init__(usd, billed_s=billed_s)
         self.path = path
+        self._deferred: int | None = None  # the changes in the current batch
         self._seen_s = time.monotonic()
         before = _read(path)
         if before is None:
@@ -149,8 +164,23 @@ class Account(Budget):
         super().returned(machine, now_s)
         self.keep()
 
+    @contextmanager
+    def batched(self) -> Iterator[None]:
+        self._deferred = 0
+        try:
+            yield
+        finally:
+            changes, self._deferred = self._deferred, None
+            if changes:
+                self.keep()
+
     def keep(self) -> None:
         """Writes the file, whole or not at all."""
+        if self._deferred is not None:
+            self._deferred += 1
+            # The 1st, 2nd, 4th... change is saved at once: a crash loses at most half of a batch.
+            if self._deferred.bit_count() > 1:
+                return
         try:
             self._write()
         except UsageError as error:

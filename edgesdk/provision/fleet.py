@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
 
-import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.errors import EdgeError, ProviderError
 from edgesdk.planner.autoscaler import (
@@ -25,17 +22,16 @@ from edgesdk.planner.problem import Machine, Plan, Problem
 from edgesdk.planner.replanner import partners
 from edgesdk.provision.budget import Budget
 from edgesdk.provision.fleet_assigner import FleetAssigner
-from edgesdk.provision.fleet_observer import (
-    FleetObserver,
-    Loss,
-    ManagedMachine,
-    ManagedStream,
-    status_of,
-)
+from edgesdk.provision.fleet_drainer import FleetDrainer
+from edgesdk.provision.fleet_observer import FleetObserver, Loss, ManagedMachine, ManagedStream
+from edgesdk.provision.fleet_placement import failover_targets, planned_places
+from edgesdk.provision.fleet_report import ManageDocument, RateDocument
 from edgesdk.provision.programs import ProgramSender
 from edgesdk.provision.provider import Ask, Host, Provider
 
-_MACHINES = 512
+__all__ = ["FleetController", "ManageDocument", "RateDocument", "failover_targets"]
+
+_FREE_SLOTS = 256  # the most machines that the autoscaler may add in one step
 _SAY_S = 60.0
 _REFUSED = 0.4  # fraction of the timeout: a refused connection shows that no agent is running
 _BOOTS = 5  # give up on a machine after this multiple of the boot time
@@ -77,14 +73,14 @@ class FleetController:
             for m in problem.machines
         }
         self.autoscaler = Autoscaler(tuple(self.kinds.values()), self.settings)
-        classes = list(dict.fromkeys(s.klass for s in streams))
+        classes = {name: i for i, name in enumerate(dict.fromkeys(s.klass for s in streams))}
         self.fleet = fleet = RunningFleet(
             resources=len(problem.resources),
             streams=len(streams),
-            machines=_MACHINES,
+            machines=_FREE_SLOTS,
             groups=max(len(classes), 1),
         )
-        fleet.group[:] = [classes.index(s.klass) for s in streams]
+        fleet.group[:] = [classes[s.klass] for s in streams]
         fleet.fps[:] = [s.fps for s in streams]
         fleet.pixels[:] = [s.pixels for s in streams]
         fleet.stateless[:] = [s.stateless for s in streams]
@@ -98,7 +94,8 @@ class FleetController:
         self.assigner = FleetAssigner(
             streams, fleet, self.ask, self.told, self.programs, self.results
         )
-        self._leaving: set[str] = set()
+        self.drainer = FleetDrainer(self.assigner, self.ask, self.told)
+        self._leaving: set[str] = set()  # emptied to save money
         self._lost: dict[str, set[int]] = {}
         self._uncovered: set[int] = set()  # lost streams that run nowhere yet
         self._hard = np.array([r.name != "cpu" for r in problem.resources])
@@ -131,9 +128,10 @@ class FleetController:
         """Returns whether every stream has been assigned to a machine."""
         if not self.streams:
             return all(machine.told == () for machine in self.machines.values())
-        told = {m.slot: m.told or () for m in self.machines.values()}
-        placed = self.fleet.machine.tolist()
-        return all(stream in told.get(slot, ()) for stream, slot in enumerate(placed))
+        placed = self.fleet.streams_by_machine()
+        return not (self.fleet.machine == NOWHERE).any() and all(
+            set(m.told or ()).issuperset(placed.get(m.slot, ())) for m in self.machines.values()
+        )
 
     def where(self) -> dict[str, str]:
         """Returns the machine of each camera; cameras without one are absent."""
@@ -141,53 +139,49 @@ class FleetController:
         placed = zip(self.streams, self.fleet.machine.tolist(), strict=True)
         return {stream.name: names[slot] for stream, slot in placed if slot in names}
 
-    def carry_out(self, plan: Plan, now_s: float) -> None:
-        """Starts or adopts the machines that *plan* needs, and assigns their streams."""
+    def carry_out(self, plan: Plan, now_s: float, *, resume: bool = False) -> None:
+        """Starts or adopts the machines that *plan* needs, and assigns their streams.
+
+        resume: an earlier manager applied the same plan. If any of its streams still run, they all
+            stay where they are, and the autoscaler places the others.
+        """
         hosts = {id_: host for id_, host in self.provider.hosts().items() if host.state != "gone"}
-        running = {id_: self._running(host) for id_, host in hosts.items()}
-        there = [
-            Machine(id_, hosts[id_].kind, Counter(self.streams[s].klass for s in here))
-            for id_, here in running.items()
-        ]
-        known = partners(there, plan.machines)
+        running = self.observer.running(list(hosts.values()))
+        leaving = [host for host in hosts.values() if host.state == "leaving"]
+        drained = {host.id: running.pop(host.id) for host in leaving}
+        usable = {id_: hosts[id_].kind for id_ in running if hosts[id_].kind in self.kinds}
         self.fleet.started_s[:] = now_s
+        with self.budget.batched():
+            if resume and any(running.values()):
+                places = {stream: id_ for id_ in usable for stream in running[id_]}
+            else:
+                places = self._follow(plan, usable, running, now_s)
+            for id_ in [id_ for id_ in usable if id_ not in self.machines]:
+                # Also adopt instances that an earlier manager launched, to use or terminate them.
+                self._adopt(id_, usable[id_], now_s)
+        for stream, id_ in places.items():
+            self.fleet.machine[stream] = self.machines[id_].slot
+        self._move_what_runs(running, now_s)
+        taken_over = {stream for here in running.values() for stream in here}
+        for host in leaving:
+            self.drainer.begin(host, [s for s in drained[host.id] if s not in taken_over])
+        self.fleet.observe(now_s, self.observer.planned)
+
+    def _follow(
+        self, plan: Plan, kinds: Mapping[str, str], running: Mapping[str, list[int]], now_s: float
+    ) -> dict[int, str]:
+        """Matches the machines of *plan* with those that exist, starts the rest, and returns each
+        stream's machine."""
+        classes = [stream.klass for stream in self.streams]
+        there = [Machine(i, kinds[i], Counter(classes[s] for s in running[i])) for i in kinds]
+        known = partners(there, plan.machines)
         wanted: dict[str, Counter[str]] = {}
         for machine in plan.machines:
             id_ = known.get(machine.id) or self._start(machine.type, now_s)
             if id_ is not None:
                 self._adopt(id_, machine.type, now_s)
                 wanted[id_] = Counter(machine.streams)
-        left = set(range(len(self.streams)))
-
-        def place(id_: str, candidates: Iterable[int]) -> None:
-            for stream in candidates:
-                name = self.streams[stream].klass
-                if stream in left and wanted[id_][name] > 0:
-                    left.discard(stream)
-                    wanted[id_][name] -= 1
-                    self.fleet.machine[stream] = self.machines[id_].slot
-
-        for id_ in wanted:  # running streams stay where they are if the plan allows it
-            place(id_, running.get(id_, ()))
-        for id_ in wanted:
-            place(id_, sorted(left, reverse=True))
-        for id_, host in hosts.items():
-            if host.kind in self.kinds and id_ not in self.machines:
-                # Also adopt instances that an earlier manager launched, to use or terminate them.
-                self._adopt(id_, host.kind, now_s)
-        self._move_what_runs(running, now_s)
-        self.fleet.observe(now_s, self.observer.planned)
-
-    def _running(self, host: Host) -> list[int]:
-        """Returns the slots of the streams that an earlier manager gave to *host*."""
-        if host.state != "ready":
-            return []
-        try:
-            seen = status_of(self.ask, host)
-        except EdgeError:
-            return []
-        here = {(s.app, s.camera) for s in seen.streams if s.camera_state not in ("", "ended")}
-        return [i for i, s in enumerate(self.streams) if (s.klass, s.camera) in here]
+        return planned_places(classes, wanted, running)
 
     def _move_what_runs(self, running: Mapping[str, Sequence[int]], now_s: float) -> None:
         """Migrates streams that run elsewhere than planned: each keeps running until its new
@@ -205,10 +199,11 @@ class FleetController:
                     self.assigner.left.setdefault(stream, id_)
                 self.told(f"{self.streams[stream].name}: {id_} -> {place}")
 
-    def step(self, now_s: float) -> Decisions:
+    def step(self, now_s: float, *, fresh_s: float = 0.0) -> Decisions:
         """Checks every machine and applies the autoscaler's decisions.
 
-        Machine errors are reported through *told*, not raised.
+        Machines that responded less than *fresh_s* seconds ago are not queried again. Machine
+        errors are reported through *told*, not raised.
         """
         try:
             hosts = self.provider.hosts()
@@ -219,17 +214,25 @@ class FleetController:
         # Keep querying lost machines while they are listed.
         self._silent &= {id_ for id_, host in hosts.items() if host.state == "ready"}
         guests = set(self.assigner.guests.values())
-        silent = self.observer.look(self.machines, hosts, now_s, also=self._silent, guests=guests)
+        silent = self.observer.look(
+            self.machines, hosts, now_s, also=self._silent, guests=guests, fresh_s=fresh_s
+        )
+        self._replace_leaving(hosts, now_s)
         self._note_losses(hosts, now_s)
         if not self.provider.owns:
             self._welcome(hosts, silent, now_s)
         self.fleet.observe(now_s, self.observer.measured)
+        self.fleet.reserve(_FREE_SLOTS)
         decisions = self.autoscaler.step(now_s, self.fleet)
-        self._do(decisions, now_s)
+        with self.budget.batched():
+            self._do(decisions, now_s)
         self._cover(hosts)
         self._say_what_covers(decisions)
         self._stop_for_money(now_s)
         self.assigner.assign(self.machines, hosts, now_s)
+        ended, waiting = self.drainer.advance(hosts, now_s)
+        self._unreturned |= ended
+        self._uncovered |= waiting
         self._release(now_s)
         self._return(now_s)
         return decisions
@@ -241,6 +244,7 @@ class FleetController:
     def _complain(self, words: str, now_s: float) -> None:
         """Reports a recurring problem at most once per minute."""
         if now_s - self._said.get(words, -np.inf) >= _SAY_S:
+            self._said = {w: s for w, s in self._said.items() if now_s - s < _SAY_S}
             self._said[words] = now_s
             self.told(words)
 
@@ -266,7 +270,8 @@ class FleetController:
     def _adopt(self, id_: str, kind: str, now_s: float) -> int:
         """Manages machine *id_* from now on, and pays for it; returns its slot."""
         fleet, price = self.fleet, self.kinds[kind].price
-        slot = int(np.flatnonzero(~fleet.there)[0])
+        fleet.reserve(1)
+        slot = int(np.argmin(fleet.there))
         fleet.there[slot] = True
         fleet.kind[slot] = list(self.kinds).index(kind)
         fleet.capacity[slot], fleet.price[slot] = self.kinds[kind].capacity, price
@@ -282,15 +287,33 @@ class FleetController:
         fleet.there[slot] = False
         fleet.capacity[slot] = fleet.price[slot] = 0
 
+    def _replace_leaving(self, hosts: Mapping[str, Host], now_s: float) -> None:
+        """Moves the streams of each leaving machine to a new one of its type, if one can start."""
+        for host in [hosts[i] for i in self.machines if i in hosts and hosts[i].state == "leaving"]:
+            machine = self.machines[host.id]
+            mine = np.flatnonzero(self.fleet.machine == machine.slot)
+            self.drainer.begin(host, machine.told or ())
+            self._drop(host.id)
+            if len(mine) and (started := self._start(host.kind, now_s)) is not None:
+                slot = self._adopt(started, host.kind, now_s)
+                self.fleet.machine[mine] = slot
+            self.migrations += len(mine)
+
     def _note_losses(self, hosts: Mapping[str, Host], now_s: float) -> None:
         for id_, machine in list(self.machines.items()):
             host = hosts.get(id_)
+            if host is not None and host.state == "booting" and host.reason:
+                self.trouble = f"a machine of type {host.kind} is waiting: {host.reason}"
+                self._complain(self.trouble, now_s)
             why = self._loss(machine, host, now_s)
             if why is None:
                 continue
             mine = set(np.flatnonzero(self.fleet.machine == machine.slot).tolist())
             self.trouble = f"{id_}: {why}"
             self.told(f"lost {self.trouble}; {len(mine)} streams move")
+            stateful = [s for s in sorted(mine) if not self.streams[s].stateless]
+            if keep := [self.streams[s].name for s in stateful if not self.assigner.keeps_state(s)]:
+                self.told(f"{', '.join(keep)}: their state was on {id_} and is lost")
             self._lost[id_] = mine
             self._uncovered |= mine
             self._drop(id_)
@@ -307,7 +330,7 @@ class FleetController:
             return host.reason
         if host.state == "booting":
             waited = now_s - machine.began_s
-            late = waited > _BOOTS * self.settings.boot_s
+            late = waited > (host.boot_limit_s or _BOOTS * self.settings.boot_s)
             return f"its agent did not start within {waited:.0f} s" if late else None
         silent = now_s - machine.heard_s
         limit = self.silent_s * (_REFUSED if machine.refuses else 1.0)
@@ -360,6 +383,7 @@ class FleetController:
         for stream in [stream for stream, id_ in guests.items() if id_ not in self.machines]:
             del guests[stream]
             self._uncovered.add(stream)
+        self._uncovered -= guests.keys()
         waiting = {s for s in self._uncovered if int(self.fleet.machine[s]) not in ready}
         targets = failover_targets(self.fleet, waiting, sorted(ready), self._hard)
         for stream, slot in targets.items():
@@ -375,8 +399,6 @@ class FleetController:
             headroom = len(streams) - len(degraded) - len(waiting)
             self.losses.append(Loss(id_, headroom, len(degraded), len(waiting)))
             self.told(str(self.losses[-1]))
-            if keep := [self.streams[s].name for s in streams if not self.streams[s].stateless]:
-                self.told(f"{', '.join(keep)}: their state was on {id_} and is lost")
         self._lost.clear()
 
     def _give_back(self, id_: str, now_s: float, why: str) -> None:
@@ -410,71 +432,3 @@ class FleetController:
             elif not machine.told:
                 self._leaving.discard(id_)
                 self._give_back(id_, now_s, "the fleet is cheaper without it")
-
-
-_MOST_SHARE = 2.0
-"""The maximum demand for a resource that can be throttled, such as CPU, relative to capacity."""
-
-
-def failover_targets(
-    fleet: RunningFleet, lost: Iterable[int], ready: Sequence[int], hard: NDArray[np.bool_]
-) -> dict[int, int]:
-    """Picks the least loaded machine in *ready* for each stream in *lost* that fits on one.
-
-    *hard* marks the resources that cannot be oversubscribed, such as memory. Streams that fit
-    nowhere are omitted.
-    """
-    used = fleet.used()
-    most = np.where(hard, 1.0, _MOST_SHARE)
-    found: dict[int, int] = {}
-    for stream in sorted(lost, key=lambda s: float(fleet.need[s].sum())):
-        best, least = None, np.inf
-        for slot in ready:
-            share = (used[slot] + fleet.need[stream]) / np.maximum(fleet.capacity[slot], 1e-12)
-            if (share <= most).all() and float(share.max()) < least:
-                best, least = slot, float(share.max())
-        if best is not None:
-            found[stream] = best
-            used[best] += fleet.need[stream]
-    return found
-
-
-Count = Annotated[int, msgspec.Meta(ge=0)]
-
-
-class RateDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An application's final rates: *eta* is the mean over its streams.
-
-    The counts are the streams that fell short for lack of capacity, and for outside causes (the
-    camera, the network or the camera's other users).
-    """
-
-    eta: Annotated[float, msgspec.Meta(ge=0, le=1)]
-    short_of_machine: Count
-    short_outside: Count
-
-
-class ManageDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The output of ``edgesdk manage --json``. *machines* is the planned count per type.
-
-    The fields after *streams* describe the final state. If *applied* is false, only *where* is set,
-    as planned. *where* maps each ``class/camera`` to its machine. *eta* is the mean fraction of the
-    desired rates in the last period, *spent_usd* the amount due, and *released* whether the
-    launched instances were terminated.
-    """
-
-    schema: Literal[1] = 1
-    command: Literal["manage"] = "manage"
-    applied: bool
-    provider: str
-    usd_per_hour: Annotated[float, msgspec.Meta(ge=0)]
-    machines: dict[str, Count]
-    streams: Count
-    where: dict[str, str] = {}
-    migrations: Count = 0
-    eta: float | None = None
-    programs: dict[str, RateDocument] = {}
-    losses: list[Loss] = []
-    spent_usd: float = 0.0
-    released: bool = False
-    seconds: float = 0.0

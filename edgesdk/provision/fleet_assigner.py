@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from edgesdk.cluster.status import MemberStatus
 from edgesdk.errors import EdgeError
@@ -22,6 +22,11 @@ Address = tuple[str, int]
 _OPENING_S = 6.0
 _LOOK_S = 0.1
 _AT_ONCE = 4  # streams per request, to bound the size of the operator state
+_PAUSE_S = 30.0  # the old machine resumes if this manager dies before it removes the stream
+_DRAINED_S = 3600.0
+
+Stream = tuple[str, str]
+"""An application and a camera."""
 
 
 class FleetAssigner:
@@ -29,8 +34,10 @@ class FleetAssigner:
 
     programs: deploys programs to a machine. Without it, they must already be installed.
     results: whether machines store results until they are fetched.
-    left: stateful streams that are migrating, with their source machine.
+    left: migrating streams that are stateful or drained, with their source machine.
     guests: streams whose machine is not ready, with their temporary machine.
+    drained: streams that come from a leaving machine. They move without an overlap even if they
+        are stateless, so that no frame is reported twice.
     """
 
     def __init__(
@@ -47,6 +54,25 @@ class FleetAssigner:
         self._revision = 0
         self.left: dict[int, str] = {}
         self.guests: dict[int, str] = {}
+        self.drained: set[int] = set()
+        self._parked: dict[int, StateBundle] = {}
+
+    def park(self, host: Host, slots: Sequence[int]) -> None:
+        """Stops the streams *slots* on *host*, and holds their state until they are assigned."""
+        by_name = {self._named(slot): slot for slot in slots}
+        for slot in slots:
+            del self.left[slot]
+        for some in _batches(list(by_name)) if host.live_address else ():
+            assert host.address is not None
+            states = _take(self._ask, host.address, some, _DRAINED_S, self._told)
+            self._parked.update((by_name[stream], states) for stream in some)
+
+    def keeps_state(self, stream: int) -> bool:
+        """Returns whether the state of *stream* is somewhere other than on its planned machine."""
+        return stream in self.left or stream in self._parked or stream in self.guests
+
+    def _named(self, slot: int) -> Stream:
+        return self._streams[slot].klass, self._streams[slot].camera
 
     def assign(
         self, machines: Mapping[str, ManagedMachine], hosts: Mapping[str, Host], now_s: float
@@ -55,32 +81,41 @@ class FleetAssigner:
 
         A rejected assignment is retried on the next call.
         """
-        self._tell_changed(machines, hosts, now_s)
-        if gone := [s for s, id_ in self.guests.items() if self._runs_elsewhere(s, id_, machines)]:
+        by_slot = {machine.slot: (id_, machine) for id_, machine in machines.items()}
+
+        def runs_elsewhere(stream: int, but: str) -> bool:
+            """Returns whether *stream* has been assigned to its planned machine."""
+            id_, machine = by_slot.get(int(self._fleet.machine[stream]), (but, None))
+            return id_ != but and machine is not None and stream in (machine.told or ())
+
+        self._tell_changed(machines, hosts, now_s, runs_elsewhere)
+        if gone := [s for s, id_ in self.guests.items() if runs_elsewhere(s, id_)]:
             for stream in gone:
                 del self.guests[stream]
-            self._tell_changed(machines, hosts, now_s)
+            self._tell_changed(machines, hosts, now_s, runs_elsewhere)
 
     def _tell_changed(
-        self, machines: Mapping[str, ManagedMachine], hosts: Mapping[str, Host], now_s: float
+        self,
+        machines: Mapping[str, ManagedMachine],
+        hosts: Mapping[str, Host],
+        now_s: float,
+        runs_elsewhere: Callable[[int, str], bool],
     ) -> None:
+        placed, visiting = self._fleet.streams_by_machine(), dict[str, list[int]]()
+        for stream, id_ in self.guests.items():
+            visiting.setdefault(id_, []).append(stream)
         changed = []
         for id_, machine in machines.items():
-            placed = set(np.flatnonzero(self._fleet.machine == machine.slot).tolist())
-            mine = placed | {s for s, at in self.guests.items() if at == id_}
-            host = hosts.get(id_)
-            if (
-                tuple(sorted(mine)) != machine.told
-                and host
-                and host.state == "ready"
-                and host.address
-            ):
-                changed.append((mine <= set(machine.told or ()), id_, host, mine))
+            host, streams = hosts.get(id_), placed.get(machine.slot, [])
+            if id_ in visiting:
+                streams = sorted({*streams, *visiting[id_]})
+            if tuple(streams) != machine.told and host and host.state == "ready" and host.address:
+                changed.append((set(streams) <= set(machine.told or ()), id_, host, set(streams)))
         for _, id_, host, mine in sorted(changed, key=lambda item: item[:2]):
             before = set(machines[id_].told or ())
-            if any(not self._runs_elsewhere(s, id_, machines) for s in before - mine):
+            if any(not runs_elsewhere(s, id_) for s in before - mine):
                 continue  # the new machine has not accepted it yet, so it keeps running here
-            if self._tell(host, sorted(mine), mine - before, hosts):
+            if self._tell(host, sorted(mine), mine - before, machines, hosts):
                 machines[id_].told, machines[id_].told_s = tuple(sorted(mine)), now_s
 
     def document(self, slots: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
@@ -100,25 +135,36 @@ class FleetAssigner:
             found["results"] = True
         return {**found, "awaits": list(awaits)} if awaits else found
 
+    def _sources(self, host: Host, new: set[int], hosts: Mapping[str, Host]) -> dict[str, set[int]]:
+        """Groups the streams that are *new* on *host* by the machine that has their state."""
+        sources: dict[str, set[int]] = {}
+        for stream in sorted(new):
+            id_ = self.left.get(stream)
+            if self.guests.get(stream, host.id) != host.id and (
+                stream in self.drained or not self._streams[stream].stateless
+            ):
+                id_ = self.guests[stream]
+            if id_ is None or id_ == host.id:
+                continue
+            if id_ in hosts and hosts[id_].live_address:
+                sources.setdefault(id_, set()).add(stream)
+            elif not self._streams[stream].stateless:
+                name = self._streams[stream].name
+                self._told(f"{name}: starting without its previous state: {id_} is gone")
+        return sources
+
     def _tell(
-        self, host: Host, mine: Sequence[int], new: set[int], hosts: Mapping[str, Host]
+        self,
+        host: Host,
+        mine: Sequence[int],
+        new: set[int],
+        machines: Mapping[str, ManagedMachine],
+        hosts: Mapping[str, Host],
     ) -> bool:
         """Assigns the streams *mine* to *host*, with the state of those that are *new* there."""
         assert host.address is not None  # it is ready
-        guests = {
-            s: id_
-            for s, id_ in self.guests.items()
-            if id_ != host.id and not self._streams[s].stateless
-        }
-        origins: dict[int, Address] = {}
-        for stream, id_ in sorted((self.left | guests).items()):
-            source = hosts.get(id_)
-            if stream in new and source is not None and source.state == "ready" and source.address:
-                origins[stream] = source.address
-            elif stream in new:
-                name = self._streams[stream].name
-                self._told(f"{name}: starting without its previous state: {id_} is gone")
-        cameras = {self._streams[s].camera for s in origins}
+        sources, parked = self._sources(host, new, hosts), sorted(new & self._parked.keys())
+        cameras = {self._streams[s].camera for some in (parked, *sources.values()) for s in some}
         self._revision += 1
         try:
             document = self.document(mine, sorted(cameras))
@@ -135,55 +181,100 @@ class FleetAssigner:
             time.monotonic() < end and cameras and not cameras <= streaming(self._ask, host.address)
         ):
             time.sleep(_LOOK_S)
-        for source_address in dict.fromkeys(origins.values()):
-            moved = [self._streams[s] for s, origin in origins.items() if origin == source_address]
-            named = [(stream.klass, stream.camera) for stream in moved]
-            hand_over(self._ask, source_address, host.address, named, self._told)
+        for id_, moved in sources.items():
+            source = hosts[id_]
+            assert source.address is not None
+            staying = set(machines[id_].told or ()) - moved if id_ in machines else set()
+            hand_over(
+                self._ask,
+                source.address,
+                host.address,
+                [self._named(s) for s in sorted(moved)],
+                self._told,
+                pause_s=_DRAINED_S if source.state == "leaving" else _PAUSE_S,
+                in_use={self._streams[s].camera for s in staying},
+            )
+        for some in _batches([self._named(s) for s in parked]):
+            held = [self._parked[s] for s in parked if self._named(s) in some]
+            _give(self._ask, host.address, some, _selected(held, some), self._told)
         for stream in mine:
             self.left.pop(stream, None)
+            self._parked.pop(stream, None)
+            if self.guests.get(stream) != host.id:
+                self.drained.discard(stream)
         return True
-
-    def _runs_elsewhere(
-        self, stream: int, but: str, machines: Mapping[str, ManagedMachine]
-    ) -> bool:
-        """Returns whether *stream* has been assigned to its planned machine."""
-        place = int(self._fleet.machine[stream])
-        return any(
-            id_ != but and m.slot == place and stream in (m.told or ())
-            for id_, m in machines.items()
-        )
 
 
 def hand_over(
     ask: Ask,
     source: Address,
     target: Address,
-    streams: Sequence[tuple[str, str]],
+    streams: Sequence[Stream],
     told: Callable[[str], None],
+    *,
+    pause_s: float = 0.0,
+    in_use: AbstractSet[str] = frozenset(),
 ) -> None:
     """Moves the state of *streams* (application, camera) from *source* to *target*.
 
     The cameras on *target* wait for it (see ``Assignments.awaits``) and then start even if the
-    transfer fails. Lost state is reported through *told*, not raised.
+    transfer fails. Those on *source* pause for *pause_s*, except the cameras *in_use* by streams
+    that stay there. Lost state is reported through *told*, not raised.
     """
-    for start in range(0, len(streams), _AT_ONCE):
-        some = streams[start : start + _AT_ONCE]
-        named = ", ".join(f"{app}/{camera}" for app, camera in some)
-        states = StateBundle(cameras=sorted({camera for _, camera in some}))
-        try:
-            body = ask(source, "state.take", {"streams": [list(stream) for stream in some]})
-            states = msgspec.convert(body, StateBundle)
-        except (EdgeError, msgspec.ValidationError) as error:
-            told(f"{named}: its state is lost: {error}")
-        try:
-            ask(target, "state.give", msgspec.to_builtins(states, builtin_types=(bytes,)))
-        except EdgeError as error:
-            told(f"{named}: its state is lost: {error}")
-            continue
-        for state in states.states:
-            told(f"{state.camera}: migrated the state of {state.name}")
-        for one in states.anew:
-            told(f"{one.camera}: {one.name} is starting without its previous state: {one.why}")
+    for shared, seconds in ((False, pause_s), (True, 0.0)):
+        for some in _batches([stream for stream in streams if (stream[1] in in_use) == shared]):
+            _give(ask, target, some, _take(ask, source, some, seconds, told), told)
+
+
+def _batches(streams: Sequence[Stream]) -> Iterator[list[Stream]]:
+    """Splits *streams* into requests. A camera starts with its first state, so it is not split."""
+    some: list[Stream] = []
+    for stream in sorted(streams, key=lambda stream: stream[1]):
+        if len(some) >= _AT_ONCE and some[-1][1] != stream[1]:
+            yield some
+            some = []
+        some.append(stream)
+    if some:
+        yield some
+
+
+def _take(
+    ask: Ask, source: Address, some: Sequence[Stream], pause_s: float, told: Callable[[str], None]
+) -> StateBundle:
+    body = {"streams": [list(stream) for stream in some], "pause_s": pause_s}
+    try:
+        return msgspec.convert(ask(source, "state.take", body), StateBundle)
+    except (EdgeError, msgspec.ValidationError) as error:
+        told(f"{', '.join(map('/'.join, some))}: its state is lost: {error}")
+        return StateBundle(cameras=sorted({camera for _, camera in some}))
+
+
+def _give(
+    ask: Ask,
+    target: Address,
+    some: Sequence[Stream],
+    states: StateBundle,
+    told: Callable[[str], None],
+) -> None:
+    try:
+        ask(target, "state.give", msgspec.to_builtins(states, builtin_types=(bytes,)))
+    except EdgeError as error:
+        told(f"{', '.join(map('/'.join, some))}: its state is lost: {error}")
+        return
+    for state in states.states:
+        told(f"{state.camera}: migrated the state of {state.name}")
+    for one in states.anew:
+        told(f"{one.camera}: {one.name} is starting without its previous state: {one.why}")
+
+
+def _selected(held: Sequence[StateBundle], some: Sequence[Stream]) -> StateBundle:
+    """Returns the part of the bundles *held* that belongs to the cameras of *some*."""
+    cameras = {camera for _, camera in some}
+    states = {(s.camera, s.operator): s for one in held for s in one.states if s.camera in cameras}
+    anew = {(s.camera, s.operator): s for one in held for s in one.anew if s.camera in cameras}
+    return msgspec.structs.replace(
+        held[0], states=list(states.values()), anew=list(anew.values()), cameras=sorted(cameras)
+    )
 
 
 def streaming(ask: Ask, address: Address) -> set[str]:

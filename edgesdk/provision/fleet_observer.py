@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +41,29 @@ def status_of(ask: Ask, host: Host) -> MemberStatus:
         raise PeerError(said, cause="protocol") from None
 
 
+def statuses(ask: Ask, hosts: Sequence[Host]) -> dict[str, MemberStatus | EdgeError]:
+    """Asks *hosts* for their status in parallel, so that one that hangs delays no other."""
+
+    def one(host: Host) -> MemberStatus | EdgeError:
+        try:
+            return status_of(ask, host)
+        except EdgeError as error:
+            return error
+
+    if not hosts:
+        return {}
+    with ThreadPoolExecutor(min(_AT_ONCE, len(hosts)), thread_name_prefix="look") as pool:
+        return dict(zip((host.id for host in hosts), pool.map(one, hosts), strict=True))
+
+
+def has_restarted(before: MemberStatus, seen: MemberStatus, apart_s: float) -> bool:
+    """Returns whether two statuses, at least *apart_s* seconds apart, are of different processes.
+
+    The uptime decides where the pid cannot: in a container it is always the same.
+    """
+    return before.pid != seen.pid or seen.seconds < max(before.seconds, 0.9 * apart_s)
+
+
 class FleetObserver:
     """Tracks each stream's resource use and *rates*, by slot. *fleet* is not modified.
 
@@ -71,20 +95,21 @@ class FleetObserver:
         self._cpu = names.index("cpu") if "cpu" in names else None
         self._memory = names.index("memory") if "memory" in names else None
 
-    def _answers(self, hosts: Sequence[Host]) -> dict[str, MemberStatus | EdgeError]:
-        """Asks all machines for their state in parallel, so that one that hangs does not delay the
-        others."""
-
-        def one(host: Host) -> MemberStatus | EdgeError:
-            try:
-                return status_of(self._ask, host)
-            except EdgeError as error:
-                return error
-
-        if not hosts:
-            return {}
-        with ThreadPoolExecutor(min(_AT_ONCE, len(hosts)), thread_name_prefix="look") as pool:
-            return dict(zip((host.id for host in hosts), pool.map(one, hosts), strict=True))
+    def running(self, hosts: Sequence[Host]) -> dict[str, list[int]]:
+        """Returns the slots of the streams that an earlier manager gave to each of *hosts*."""
+        slots = {(stream.klass, stream.camera): slot for slot, stream in enumerate(self._streams)}
+        live = [host for host in hosts if host.live_address]
+        answers = statuses(self._ask, live)
+        # The streams of a machine that does not answer would be started elsewhere, so ask twice.
+        answers |= statuses(self._ask, [h for h in live if isinstance(answers[h.id], EdgeError)])
+        found: dict[str, list[int]] = {host.id: [] for host in hosts}
+        for id_, seen in answers.items():
+            if isinstance(seen, MemberStatus):
+                here = {
+                    (s.app, s.camera) for s in seen.streams if s.camera_state not in ("", "ended")
+                }
+                found[id_] = sorted(slots[key] for key in here if key in slots)
+        return found
 
     def look(
         self,
@@ -94,16 +119,26 @@ class FleetObserver:
         *,
         also: AbstractSet[str] = frozenset(),
         guests: AbstractSet[str] = frozenset(),
+        fresh_s: float = 0.0,
     ) -> set[str]:
         """Queries all ready machines, keeping the previous values of those that do not respond.
 
         *also* lists further machines to query, and those that do not respond are returned. *guests*
         lists machines that also run other machines' streams, so their use is not attributed.
+        Machines that responded less than *fresh_s* seconds ago are not queried.
         """
-        ids = [*machines, *sorted(also - machines.keys())]
+        ids = [
+            id_
+            for id_, machine in machines.items()
+            if not fresh_s or machine.unanswered or now_s - machine.heard_s >= fresh_s
+        ]
+        ids += sorted(also - machines.keys())
         ready = [hosts[id_] for id_ in ids if id_ in hosts and hosts[id_].state == "ready"]
         silent = set()
-        for id_, seen in self._answers(ready).items():
+        asked_s, answers = time.monotonic(), statuses(self._ask, ready)
+        answered_s = time.monotonic()
+        placed = self._fleet.streams_by_machine() if answers else {}
+        for id_, seen in answers.items():
             if id_ not in machines:
                 if isinstance(seen, EdgeError):
                     silent.add(id_)
@@ -117,15 +152,18 @@ class FleetObserver:
                 continue
             machine.unanswered, machine.heard_s = 0, now_s
             before, then = machine.seen, machine.at_s
-            if before is not None and before.pid == seen.pid and now_s - then < _LEAST_S:
+            is_same = before is not None and not has_restarted(
+                before, seen, asked_s - machine.received_s
+            )
+            if is_same and now_s - then < _LEAST_S:
                 continue  # a few frames more or less would be a large share of so short a time
-            machine.seen, machine.at_s = seen, now_s
-            if before is not None and before.pid == seen.pid:
-                if id_ in guests:
-                    continue
-                self._compare(machine, before, seen, now_s - then)
-            elif before is not None:
+            machine.seen, machine.at_s, machine.received_s = seen, now_s, answered_s
+            if before is None:
+                continue
+            if not is_same:
                 machine.told = None  # the agent restarted and may have lost its assignment
+            elif id_ not in guests:
+                self._compare(machine, placed.get(machine.slot, []), before, seen, now_s - then)
         return silent
 
     def _faulty(self, before: MemberStatus, seen: MemberStatus) -> dict[str, bool]:
@@ -150,9 +188,13 @@ class FleetObserver:
         return found
 
     def _compare(
-        self, machine: ManagedMachine, before: MemberStatus, seen: MemberStatus, seconds: float
+        self,
+        machine: ManagedMachine,
+        mine: list[int],
+        before: MemberStatus,
+        seen: MemberStatus,
+        seconds: float,
     ) -> None:
-        mine = [s for s in range(len(self._streams)) if self._fleet.machine[s] == machine.slot]
         if before.machine is None or seen.machine is None or not mine:
             return
         then = {(s.app, s.camera): s for s in before.streams}
@@ -179,7 +221,7 @@ class FleetObserver:
             is_distorted = not all(faulty.values())
             reset = [s for s in mine if is_distorted or self._streams[s].klass in faulty]
             self.measured[reset] = self.planned[reset]
-            mine = [slot for slot in mine if slot not in reset]
+            mine = sorted(set(mine) - set(reset))
             if not mine:
                 return
         used: dict[Any, float] = {
@@ -246,6 +288,8 @@ class ManagedMachine:
     """The streams of its last assignment; None before the first."""
     seen: MemberStatus | None = None
     at_s: float = 0.0
+    received_s: float = 0.0
+    """When *seen* had arrived, on the monotonic clock."""
     told_s: float = 0.0
     began_s: float = 0.0
     heard_s: float = 0.0

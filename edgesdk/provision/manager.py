@@ -22,12 +22,14 @@ from edgesdk.planner import Plan
 from edgesdk.planner.autoscaler import AnalysisRate
 from edgesdk.planner.plan_file import PlanInput
 from edgesdk.provision.budget import Account, Budget
-from edgesdk.provision.fleet import FleetController, ManageDocument, RateDocument
+from edgesdk.provision.fleet import FleetController
 from edgesdk.provision.fleet_observer import ManagedStream
+from edgesdk.provision.fleet_report import ManageDocument, RateDocument
 from edgesdk.provision.provider import Ask, Provider
 from edgesdk.provision.results import ResultFile, ResultProvider
 
 _TROUBLED_S = 2.0
+_GATHER_S = 0.2  # changes within this time are handled together
 _END_S = 1.7
 # With --duration, give up after this many lost machines or seconds without a running stream.
 _TRIED, _NEVER_S, _NONE_S = 3, 1500.0, 60.0
@@ -51,10 +53,11 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
         path, _, attribute = entry.app.rpartition(":")
         app = f"{(file.parent / path).resolve()}:{attribute}" if path.endswith(".py") else entry.app
         plan = compile_applications([(load_application(app), "camera")], ModelRegistry().resolve)
+        stateless = all(p.role != "stateful" for p in plan.operators)
         width, _, height = (entry.resolution or "0x0").partition("x")
         for camera, uri in entry.cameras.items():
             place, mark, query = uri.partition("?")
-            if (file.parent / place).exists():
+            if "://" not in place and (file.parent / place).exists():
                 uri = f"{(file.parent / place).resolve()}{mark}{query}"
             found.append(
                 ManagedStream(
@@ -64,7 +67,7 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
                     app=app,
                     fps=entry.fps or 0.0,
                     pixels=int(width) * int(height),
-                    stateless=all(p.role != "stateful" for p in plan.operators),
+                    stateless=stateless,
                     keyframes=entry.keyframes,
                 )
             )
@@ -91,24 +94,36 @@ def manage_fleet(
     duration: float | None,
     stop: threading.Event,
     tell: Callable[[str], object],
+    *,
+    changed: threading.Event | None = None,
+    resume: bool = False,
+    on_settled: Callable[[], object] = lambda: None,
 ) -> None:
     """Applies *found* and manages the fleet until *stop* is set, or for *duration* seconds after
     the first stream starts. *period* is the interval of checks in seconds; *tell* receives events.
+
+    changed: is set when a machine changes its state, which is then handled at once.
+    resume: see :meth:`FleetController.carry_out`.
+    on_settled: called once, when all streams are first assigned.
     """
     if duration == 0:
         return
-    live.carry_out(found, time.monotonic())
+    live.carry_out(found, time.monotonic(), resume=resume)
     began, settled, end = time.monotonic(), False, math.inf
+    # Each change causes a step, so querying every machine in each would cost their number squared.
+    fresh_s = 0.0 if changed is None else 0.9 * period
     while time.monotonic() < end:
-        live.step(time.monotonic())
+        live.step(time.monotonic(), fresh_s=fresh_s)
         if duration is not None and end == math.inf and live.works:
             end = time.monotonic() + duration
         if duration is not None and end == math.inf:
             _give_up(live, time.monotonic() - began)
         if isinstance(live.budget, Account):
             live.budget.keep()
-        if live.settled and not settled:
+        is_settled = live.settled
+        if is_settled and not settled:
             settled = True
+            on_settled()
             tell(
                 f"all {len(live.streams)} streams are assigned to a machine"
                 if live.streams
@@ -116,10 +131,21 @@ def manage_fleet(
             )
         # Poll faster while streams are starting.
         pause = period if settled else min(period, 0.5)
-        if live.troubled or not live.settled:
+        if live.troubled or not is_settled or live.drainer.machines:
             pause = min(pause, _TROUBLED_S)
-        if stop.wait(min(pause, max(0.0, end - time.monotonic()))):
+        if _wait(min(pause, max(0.0, end - time.monotonic())), stop, changed):
             break
+
+
+def _wait(seconds: float, stop: threading.Event, changed: threading.Event | None) -> bool:
+    """Waits for *seconds*, or until either event is set; returns whether *stop* is."""
+    if changed is None:
+        return stop.wait(seconds)
+    end = time.monotonic() + seconds
+    while not stop.wait(_GATHER_S) and not changed.is_set() and time.monotonic() < end:
+        pass
+    changed.clear()
+    return stop.is_set()
 
 
 def _give_up(live: FleetController, seconds: float) -> None:
@@ -140,15 +166,16 @@ def release_machines(source: Provider, account: Budget, tell: Callable[[str], ob
             left = source.hosts().keys() - given  # a stopped instance still has a billed disk
         except ProviderError as error:
             trouble = str(error)
-        for machine in sorted(left):
-            try:
-                source.stop(machine)
-            except ProviderError as error:
-                trouble = str(error)
-                continue
-            given.add(machine)
-            account.returned(machine, time.monotonic())
-            tell(f"terminated {machine}")
+        with account.batched():
+            for machine in sorted(left):
+                try:
+                    source.stop(machine)
+                except ProviderError as error:
+                    trouble = str(error)
+                    continue
+                given.add(machine)
+                account.returned(machine, time.monotonic())
+                tell(f"terminated {machine}")
         if not trouble:
             return
         tell(f"{trouble}; the instances are still running and billed: retrying")

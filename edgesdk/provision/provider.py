@@ -1,13 +1,18 @@
-"""The interface of machine providers: existing nodes, local processes and clouds."""
+"""The interface of machine providers: existing nodes, local processes, clouds, Kubernetes."""
 
 from __future__ import annotations
 
+import math
+import threading
 import time
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, runtime_checkable
 
 from edgesdk.capture.clock import Backoff
+
+_AT_ONCE = 8
 
 Ask = Callable[[tuple[str, int], str, Any], Any]
 """Sends (address, verb, body) and returns the response, or raises EdgeError. Must be thread-safe.
@@ -18,15 +23,26 @@ Ask = Callable[[tuple[str, int], str, Any], Any]
 class Host:
     """A machine with an agent. *address* is its control port, or None while unknown.
 
-    *state* is ``booting`` until its agent responds, then ``ready``. It is ``gone`` once the machine
-    is known to have died or been terminated externally.
+    *state* is ``booting`` until its agent responds, then ``ready``. It is ``leaving`` while its
+    agent still runs but must hand over its streams, and ``gone`` once the machine is known to have
+    died or been terminated externally. *reason* says why it is not ready.
+
+    ends_s: when a leaving machine stops, on the monotonic clock.
+    boot_limit_s: how long it may boot, if the provider knows better than the fleet's default.
     """
 
     id: str
     kind: str
-    state: Literal["booting", "ready", "gone"]
+    state: Literal["booting", "ready", "leaving", "gone"]
     address: tuple[str, int] | None = None
     reason: str = ""
+    ends_s: float = math.inf
+    boot_limit_s: float | None = None
+
+    @property
+    def live_address(self) -> tuple[str, int] | None:
+        """Returns the address if an agent is expected to respond there."""
+        return self.address if self.state in ("ready", "leaving") else None
 
 
 class Provider(Protocol):
@@ -52,6 +68,39 @@ class Provider(Protocol):
 
     def close(self, within_s: float = 1.6) -> None:
         """Releases this process's resources in bounded time. Cloud instances keep running."""
+
+
+@runtime_checkable
+class WatchedProvider(Provider, Protocol):
+    """A provider that follows its machines in the background, and whose fleet outlives restarts."""
+
+    changed: threading.Event
+    """Set when a machine changes its state. The caller clears it."""
+
+    def wait_until_stopped(self, within_s: float) -> bool:
+        """Waits until nothing is left of the stopped machines; False after the timeout."""
+
+
+def in_parallel(work: Callable[[Host], object], hosts: Sequence[Host]) -> None:
+    """Calls *work* for each of *hosts* on a few threads, and waits for them.
+
+    Unlike those of an executor, the threads do not delay the exit of the process.
+    """
+    left = deque(hosts)
+
+    def run() -> None:
+        while True:
+            try:
+                host = left.popleft()
+            except IndexError:
+                return
+            work(host)
+
+    threads = [threading.Thread(target=run, daemon=True) for _ in hosts[:_AT_ONCE]]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
 
 
 class LaunchBackoff:

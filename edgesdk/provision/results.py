@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import EdgeError, PeerError, SinkError
-from edgesdk.provision.provider import Ask, Host, Provider
+from edgesdk.provision.provider import Ask, Host, Provider, in_parallel
 from edgesdk.records import ResultRecord
 from edgesdk.runtime.ledger import key_of, read_tail
 from edgesdk.sinks.jobs import ResultBatch
@@ -65,7 +65,9 @@ class ResultProvider:
         self._source, self._ask, self._jobs, self._keep = source, ask, jobs, keep
         self._hosts: Mapping[str, Host] = {}
         self._offsets: dict[tuple[str, str], int] = {}
-        self._fetching = threading.Lock()
+        self._fetching: dict[str, threading.Lock] = {}
+        self._keeping = threading.Lock()
+        self._stopped: set[str] = set()  # since the last listing
         self._stop = threading.Event()
         self.discarded: dict[tuple[str, str], int] = {}
         """Results discarded for lack of space, by machine and job."""
@@ -73,7 +75,7 @@ class ResultProvider:
         self._thread.start()
 
     def hosts(self) -> Mapping[str, Host]:
-        self._hosts = self._source.hosts()
+        self._hosts, self._stopped = self._source.hosts(), set()
         return self._hosts
 
     def start(self, kind: str) -> str:
@@ -84,6 +86,7 @@ class ResultProvider:
         if host is not None:
             self.fetch(host, time.monotonic() + _LAST_S)
         self._source.stop(machine)
+        self._stopped.add(machine)
 
     def close(self, within_s: float = 1.6) -> None:
         """Fetches the remaining results for up to half of the timeout, then closes the source."""
@@ -98,9 +101,10 @@ class ResultProvider:
 
         Errors are logged, and the results are fetched on the next call.
         """
-        if host.state != "ready" or host.address is None:
+        if host.live_address is None or host.id in self._stopped:
             return
-        if not self._fetching.acquire(timeout=max(0.0, until_s - time.monotonic())):
+        fetching = self._fetching.setdefault(host.id, threading.Lock())
+        if not fetching.acquire(timeout=max(0.0, until_s - time.monotonic())):
             return
         try:
             for job in self._jobs:
@@ -111,7 +115,7 @@ class ResultProvider:
         except EdgeError as error:
             log.warning("%s", error)
         finally:
-            self._fetching.release()
+            fetching.release()
 
     def _fetch_some(self, host: Host, job: str) -> bool:
         """Fetches a batch; returns whether there was anything. Raises EdgeError."""
@@ -130,7 +134,8 @@ class ResultProvider:
         except msgspec.MsgspecError as error:
             raise SinkError(f"{host.id}: malformed results: {error}") from None
         if records:
-            self._keep(records)
+            with self._keeping:
+                self._keep(records)
         self._offsets[key] = batch.offset
         if batch.discarded > self.discarded.get(key, 0):
             self.discarded[key] = batch.discarded
@@ -138,6 +143,10 @@ class ResultProvider:
         return bool(records)
 
     def _run(self) -> None:
-        while not self._stop.wait(_EVERY_S):
-            for host in list(self._hosts.values()):
+        def fetch(host: Host) -> None:
+            if not self._stop.is_set():
                 self.fetch(host, time.monotonic() + _LAST_S)
+
+        # In parallel, so that a machine that has just died does not hold back the others' results.
+        while not self._stop.wait(_EVERY_S):
+            in_parallel(fetch, list(self._hosts.values()))

@@ -1,20 +1,31 @@
-"""Opens the providers for an existing cluster and for a cloud."""
+"""Opens the providers for an existing cluster, for Kubernetes and for a cloud."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from edgesdk.cluster.discovery import parse_address
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.cluster.transport import request
-from edgesdk.errors import EdgeError, UsageError
+from edgesdk.config import parse_config
+from edgesdk.errors import EdgeError, ProviderError, UsageError
 from edgesdk.planner import Problem
+from edgesdk.planner.plan_file import KubernetesEntry, MachineEntry
 from edgesdk.provision.cloud import CloudMachines, Wheel, open_driver
 from edgesdk.provision.existing import ExistingNodes
+from edgesdk.provision.kubernetes_objects import KubernetesSettings, MachineTemplate, pod_shapes
 from edgesdk.provision.provider import Provider
+from edgesdk.toml import read_text
+from edgesdk.toml.structs import read_struct
+
+if TYPE_CHECKING:
+    from edgesdk.provision.kubernetes import KubernetesJobs
 
 _BEYOND_S = 1800.0  # an unterminated instance shuts down this long after --duration
 
@@ -33,6 +44,65 @@ def existing_nodes(
         raise UsageError("--provider cluster: name nodes with --node NAME=TYPE and a --peer")
     addresses = [parse_address(text) for text in peers]
     return ExistingNodes(operator, addresses, lambda member: kind_of.get(member.node))
+
+
+def kubernetes_settings(
+    file: Path | None, image: str | None = None, namespace: str | None = None
+) -> KubernetesSettings:
+    """Reads the settings in *file*, which *image* and *namespace* override. Raises EdgeError."""
+    settings = KubernetesSettings()
+    if file is not None:
+        text = read_text(file, most_mib=1, expected="Kubernetes settings")
+        if file.suffix == ".json":
+            settings = read_struct(text, KubernetesSettings, file=str(file), form="json")
+        else:
+            settings = read_struct(text, KubernetesSettings, file=str(file))
+    given = msgspec.structs.asdict(settings)
+    given |= {"image": image or settings.image, "namespace": namespace or settings.namespace}
+    if settings.kubeconfig and file is not None:
+        given["kubeconfig"] = str(file.parent / Path(settings.kubeconfig).expanduser())
+    try:
+        return msgspec.convert(given, KubernetesSettings)
+    except msgspec.ValidationError:
+        raise UsageError(
+            f"--image {image!r}, --namespace {namespace!r}: expected an image name without spaces, "
+            "and a namespace of lowercase letters, digits and '-'"
+        ) from None
+
+
+def kubernetes_jobs(
+    settings: KubernetesSettings,
+    problem: Problem,
+    entries: Mapping[str, MachineEntry],
+    folder: Path,
+    duration: float | None,
+    tell: Callable[[str], object],
+) -> KubernetesJobs:
+    """Opens the provider for the machine types of *problem*, whose plan file has *entries* under
+    ``[machines]``. Its ``operator`` holds the credentials for its agents. Raises EdgeError."""
+    try:
+        from edgesdk.provision.kubernetes import KubernetesJobs
+    except ModuleNotFoundError as error:
+        raise ProviderError(
+            f"kubernetes: {error.name} is missing: install edgesdk with its extra, as in "
+            "pip install '.[kubernetes]'"
+        ) from None
+    if not settings.image and duration != 0:
+        raise UsageError(
+            "--provider kubernetes: --image is missing; build an image from "
+            "examples/container/Containerfile and give its name"
+        )
+    shapes = pod_shapes(problem, entries)
+    for kind, shape in list(shapes.items())[:1]:  # the same for all types
+        config = MachineTemplate(settings, "", kind, shape).config("agent")
+        parse_config(config, file="the agents' configuration")
+    for name, entry in entries.items():
+        if entry.capacity.get("accelerator") and entry.kubernetes == KubernetesEntry():
+            tell(
+                f"machine type {name} has an accelerator that its pods do not request: set "
+                f'resources, such as {{ "nvidia.com/gpu" = 1 }}, in [machines.{name}.kubernetes]'
+            )
+    return KubernetesJobs(settings, shapes, folder, duration=duration, told=tell)
 
 
 def cloud_machines(
