@@ -1,0 +1,12 @@
+# A Secret, because camera URIs contain passwords.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "edgesdk.name" . }}-fleet
+  labels: {{- include "edgesdk.labels" (list . "manager") | nindent 4 }}
+data:
+  fleet.toml: {{ .Values.fleet | b64enc | quote }}
+  kubernetes.json: {{ include "edgesdk.settings" . | b64enc | quote }}
+  {{- range $file, $text := .Values.files }}
+  {{ quote $file }}: {{ $text | b64enc | quote }}
+  {{- end }}

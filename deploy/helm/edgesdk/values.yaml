@@ -1,0 +1,41 @@
+# Required: your image, built from examples/container/Containerfile.
+image: ""
+imagePullSecrets: []  # such as [{name: registry}]
+
+# The plan file, as TOML text. Without it, no manager runs. It is stored in a Secret.
+fleet: ""
+# Applications and profiles that the plan file names, as file name: text. Also in the Secret.
+files: {}
+# The spending limit in US dollars. Required if a machine type has a price.
+budget: null
+
+# Added to the manager, the portal and every agent, such as for a volume with your own models.
+env: []
+volumes: []
+volumeMounts: []
+
+manager:
+  periodSeconds: 10  # between checks of the fleet
+  # Holds the CA, the spending record and the results. It is kept when the release is uninstalled.
+  storage: {size: 10Gi, className: null}
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []
+
+agents:
+  leaseSeconds: 900  # an agent exits after this long without its manager
+  graceSeconds: 120  # for an evicted pod to hand over its streams
+  startSeconds: 1800  # for a pending pod to start
+  pod: {}  # merged into the PodSpec
+  container: {}  # merged into the agent's Container
+  config: {}  # merged into the agent's configuration file, such as {node: {decode: auto}}
+
+portal:
+  enabled: false
+  args: []  # further options of `edgesdk portal`
+  storage: {size: 10Gi, className: null}
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []

@@ -1,0 +1,35 @@
+"""Fixtures for the cluster that ``.ci/kubernetes`` starts. No other cluster is ever contacted."""
+
+import os
+import secrets
+
+import pytest
+
+from tests.kubernetes.cluster import Namespace, kubectl
+
+
+@pytest.fixture
+def namespace(tmp_path):
+    """A new namespace that enforces the restricted Pod Security level."""
+    if "EDGESDK_TEST_CLUSTER" not in os.environ:
+        pytest.skip("needs the cluster of .ci/kubernetes")
+    made = Namespace(f"test-{secrets.token_hex(3)}", tmp_path)
+    yield made
+    print(made.kubectl("get", "jobs,pods", "-o", "wide"))
+    made.kubectl("delete", "deployments,jobs", "--all", "--wait=false")
+    made.kubectl("delete", "pods", "--all", "--grace-period=1", "--wait=false")
+    kubectl("delete", "namespace", made.name, "--wait=false")
+
+
+@pytest.fixture
+def kubeconfig(namespace):
+    """A kubeconfig for *namespace* with the chart's Role and nothing else."""
+    return namespace.install_role()
+
+
+@pytest.fixture
+def image():
+    """The image that runs this environment's edgesdk on the cluster's node."""
+    if "EDGESDK_TEST_IMAGE" not in os.environ:
+        pytest.skip("needs the kubelet of .ci/kubernetes")
+    return os.environ["EDGESDK_TEST_IMAGE"]
