@@ -16,9 +16,12 @@ class Verb(NamedTuple):
         for_nodes: Other nodes may send it too, not only administrators.
         most_bytes: The largest request, if the transport's default is too small.
         close: Releases what the verb has opened, when the node stops.
+        with_caller: *answer* takes a pair instead: the node name in the caller's certificate (empty
+            for an administrator), and the body.
     """
 
     answer: Callable[[Any], Any]
     for_nodes: bool = False
     most_bytes: int | None = None
     close: Callable[[], object] | None = None
+    with_caller: bool = False

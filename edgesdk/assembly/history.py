@@ -1,6 +1,6 @@
 """Applies a configuration's ``[history]`` table and ``where`` queries.
 
-The history package is imported only by nodes that use it.
+The history package is imported only when it is used.
 """
 
 from __future__ import annotations
@@ -45,10 +45,9 @@ def with_cameras(config: Config, chosen: Mapping[str, tuple[str, ...]]) -> Confi
     return replace(config, apps={**config.apps, **named})
 
 
-def past_of(node: Node) -> PastView | None:
-    """Returns the recordings view for the web UI, or None if history is disabled."""
-    if node.config.history is None:
-        return None
+def past_of(node: Node) -> PastView:
+    """Returns the web UI's view of the history of *node*, if it has one, and of its peers."""
     from edgesdk.history.page import PastPage
 
-    return PastPage(Path(node.config.history.path), lambda: node.plan)
+    history = node.config.history
+    return PastPage(None if history is None else Path(history.path), lambda: node.plan, node)

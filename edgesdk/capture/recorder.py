@@ -60,7 +60,13 @@ class FramePlace:
 class _Chunks(list[bytes]):
     """Collects what the muxer writes."""
 
+    is_hevc_header = False
+
     def write(self, data: bytes) -> int:
+        if self.is_hevc_header and b"hev1" in data:
+            # Apple's players need the tag hvc1. If the muxer set it, it would also remove the
+            # parameter sets from the frames, and a camera may change those within a file.
+            data, self.is_hevc_header = data.replace(b"hev1", b"hvc1", 1), False
         self.append(data)
         return len(data)
 
@@ -290,6 +296,10 @@ class Recorder:
         except (av.error.FFmpegError, ValueError) as error:
             self._fail(error)
             return
+        is_hevc = (
+            not isinstance(stream, tuple) and stream.codec_context.codec.canonical_name == "hevc"
+        )
+        self._chunks.is_hevc_header = is_hevc
         self._stream.time_base, self.size = _MICROSECONDS, (width, height)
 
     def _fail(self, error: Exception) -> None:

@@ -48,6 +48,7 @@ def query(
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON line per row.")] = False,
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV for spreadsheets.")] = False,
 ) -> None:
     """Query stored results with SQL.
 
@@ -58,9 +59,12 @@ def query(
     from edgesdk.history.archive import Archive
     from edgesdk.history.node_history import history_root
     from edgesdk.history.query import ResultTables
+    from edgesdk.history.query_csv import table_csv
     from edgesdk.host.settings import run_settings
 
     missing: list[str] = []
+    if as_csv and as_json:
+        raise UsageError("--csv and --json exclude each other")
     for file in results or ():
         if not file.is_file():
             raise UsageError(f"--results {file}: no such file")
@@ -73,7 +77,10 @@ def query(
     else:
         files = results or Archive(history_root(run_settings(config), history)).results()
         answer = ResultTables(files).query(sql)
-    _print_rows(answer, as_json)
+    if as_csv:
+        sys.stdout.buffer.writelines(table_csv(answer.columns, answer.rows))
+    else:
+        _print_rows(answer, as_json)
     if missing:
         # Not raised, because with --json the error document would be read as a row.
         print(f"error: the result is partial; it lacks {', '.join(missing)}", file=sys.stderr)

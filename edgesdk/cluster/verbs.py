@@ -12,6 +12,7 @@ from edgesdk.cluster.discovery import address_for_others, parse_address
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport import BOTH_ROLES, Handler, Peer
+from edgesdk.cluster.transport_server import Caller
 from edgesdk.verbs import Verb
 
 
@@ -20,9 +21,14 @@ def handler_of(verb: Verb) -> Handler:
     options: dict[str, Any] = {"roles": BOTH_ROLES} if verb.for_nodes else {}
     if verb.most_bytes is not None:
         options["most_bytes"] = verb.most_bytes
-    return Handler(
-        lambda caller, body: to_builtins(verb.answer(body), builtin_types=(bytes,)), **options
-    )
+
+    def answer(caller: Caller, body: Any) -> Any:
+        request = (
+            (caller.node_id if caller.role == "node" else "", body) if verb.with_caller else body
+        )
+        return to_builtins(verb.answer(request), builtin_types=(bytes,))
+
+    return Handler(answer, **options)
 
 
 def membership_verbs(roster: Roster, peers: Callable[[], Iterable[Peer]]) -> dict[str, Verb]:

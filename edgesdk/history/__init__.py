@@ -2,8 +2,8 @@
 
 Each hour of a camera is a folder, ``HISTORY/door/2026-12-17/15`` (UTC). It holds the camera's
 original stream (:mod:`edgesdk.capture.recorder`), model outputs (:mod:`~edgesdk.history.values`)
-and application results (:mod:`~edgesdk.history.results`). There is no separate index that could
-become inconsistent, so an hour is removed by deleting its files.
+and application results (:mod:`~edgesdk.history.results`). There is no index outside that folder,
+so an hour is removed by deleting its files.
 
 :mod:`~edgesdk.history.ownership` records which node owns a camera's folder, and
 :mod:`~edgesdk.history.hour_files` identifies the files that edgesdk wrote.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import glob
 import os
+import re
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from datetime import datetime, timezone
+from contextlib import suppress
+from datetime import date
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recorder import FRAME_ROW, FRAMES_FILE, video_name
+from edgesdk.capture.recording_files import video_ms
 from edgesdk.capture.recording_reader import SELECTED_ROW
 from edgesdk.durations import parse_time
 from edgesdk.errors import HistoryError, UsageError
@@ -27,6 +30,12 @@ HOUR_NS = 3600 * SECOND
 # A video file belongs to the hour in which it starts and may extend beyond it. Files from other
 # NVRs last up to an hour.
 _OVERLAP_NS = HOUR_NS
+_DAY = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+_HOURS = {f"{hour:02}": hour * HOUR_NS for hour in range(24)}
+_GAP_NS = 10 * SECOND
+# The periods of a longer time range are found from file names: indexes have megabytes per hour.
+_EXACT_NS = 2 * HOUR_NS
+_USUAL_FILE_NS = 30 * SECOND
 
 
 def parse_moment(text: str, now_ns: int) -> int:
@@ -77,17 +86,25 @@ class Archive:
 
     def hours(self, camera: str | None = None) -> Iterator[Hour]:
         """Yields the hours of *camera*, or of all, the oldest first."""
-        found = []
-        for folder in self.root.glob(f"{glob.escape(camera) if camera else '*'}/????-??-??/??"):
+        found = [
+            Hour(name, Path(folder), begins_ns)
+            for name in ([camera] if camera else _names(self.root))
+            for begins_ns, folder in self.hour_paths(name)
+            if os.path.isdir(folder)
+        ]
+        yield from sorted(found, key=lambda hour: (hour.begins_ns, hour.camera))
+
+    def hour_paths(self, camera: str) -> Iterator[tuple[int, str]]:
+        """Yields start and path of each entry that is named like an hour of *camera*, in any order.
+        Much faster than :meth:`hours`."""
+        folder = str(self.root / camera)
+        for day in filter(_DAY.fullmatch, _names(folder)):
             try:
-                at = datetime.strptime(f"{folder.parent.name} {folder.name}", "%Y-%m-%d %H")
+                day_ns = (date.fromisoformat(day) - date(1970, 1, 1)).days * 24 * HOUR_NS
             except ValueError:
                 continue  # not written by edgesdk
-            if not folder.is_dir():
-                continue
-            begins = round(at.replace(tzinfo=timezone.utc).timestamp()) * SECOND
-            found.append(Hour(folder.parent.parent.name, folder, begins))
-        yield from sorted(found, key=lambda hour: (hour.begins_ns, hour.camera))
+            for name in _HOURS.keys() & _names(f"{folder}/{day}"):
+                yield day_ns + _HOURS[name], f"{folder}/{day}/{name}"
 
     def incarnation(self, camera: str) -> int:
         """Returns the last incarnation of *camera* that has stored data, or 0."""
@@ -122,21 +139,44 @@ class Archive:
 
     def recorded(self, camera: str, start_ns: int, end_ns: int) -> list[tuple[int, int]]:
         """Returns the recorded periods of *camera*, split at gaps of ten seconds or more."""
-        times = np.sort(self.pictures(camera, start_ns, end_ns)["utc_ns"])
-        if not len(times):
-            return []
-        breaks = np.flatnonzero(np.diff(times) > 10 * SECOND)
-        first, last = np.r_[0, breaks + 1], np.r_[breaks, len(times) - 1]
-        return list(zip(times[first].tolist(), times[last].tolist(), strict=True))
+        periods: list[tuple[int, int]] = []
+        for hour in self._hours_of(camera, start_ns, end_ns):
+            if end_ns - start_ns > _EXACT_NS:
+                periods += _named_periods(hour)
+            elif len(times := np.sort(_stored_rows(hour, start_ns, end_ns)["utc_ns"])):
+                breaks = np.flatnonzero(np.diff(times) > _GAP_NS)
+                first, last = np.r_[0, breaks + 1], np.r_[breaks, len(times) - 1]
+                periods += zip(times[first].tolist(), times[last].tolist(), strict=True)
+        merged: list[tuple[int, int]] = []
+        for begin, end in sorted(periods):
+            if merged and begin - merged[-1][1] <= _GAP_NS:
+                merged[-1] = merged[-1][0], max(end, merged[-1][1])
+            else:
+                merged.append((begin, end))
+        return [
+            (max(a, start_ns), min(b, end_ns)) for a, b in merged if a < end_ns and b >= start_ns
+        ]
+
+    def indexes(
+        self, camera: str, start_ns: int, end_ns: int
+    ) -> Iterator[tuple[Hour, NDArray[np.void]]]:
+        """Yields each hour that has frames of *camera* from *start_ns* up to *end_ns*, oldest
+        first, and those frames as rows of FRAME_ROW."""
+        for hour in self._hours_of(camera, start_ns, end_ns):
+            if len(rows := _stored_rows(hour, start_ns, end_ns)):
+                yield hour, rows
 
     def nearest(self, camera: str, utc_ns: int) -> int | None:
         """Returns the capture time of *camera*'s recorded frame nearest to *utc_ns*, or None."""
+        near = self.pictures(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
+        if len(near):
+            return int(near[abs(near - utc_ns).argmin()])
         best: int | None = None
         hours = sorted(self.hours(camera), key=lambda hour: abs(hour.begins_ns - utc_ns))
         for hour in hours:
             if best is not None and abs(hour.begins_ns - utc_ns) > abs(best - utc_ns) + 2 * HOUR_NS:
                 break
-            times = _of_hour(hour, 0, 1 << 62)["utc_ns"]
+            times = _stored_rows(hour, 0, 1 << 62)["utc_ns"]
             if len(times):
                 found = int(times[abs(times - utc_ns).argmin()])
                 best = found if best is None else min(best, found, key=lambda t: abs(t - utc_ns))
@@ -159,10 +199,45 @@ class Archive:
         """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
         in the order of their numbers.
         """
+        hours = self._hours_of(camera, start_ns, end_ns)
         parts = [np.zeros(0, SELECTED_ROW)]
-        parts += [_of_hour(hour, start_ns, end_ns) for hour in self.hours(camera)]
+        parts += [_of_hour(hour, start_ns, end_ns) for hour in hours]
         found = np.concatenate(parts)
         return found[np.argsort(found, order=("incarnation", "sequence"), kind="stable")]
+
+    def _hours_of(self, camera: str, start_ns: int, end_ns: int) -> list[Hour]:
+        """Returns the hours whose files may reach into the period."""
+        since_ns = start_ns - HOUR_NS - _OVERLAP_NS
+        found = sorted(one for one in self.hour_paths(camera) if since_ns < one[0] < end_ns)
+        return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in found]
+
+
+def _names(folder: Path | str) -> list[str]:
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return []
+
+
+def _named_periods(hour: Hour) -> Iterator[tuple[int, int]]:
+    """Yields the periods of an hour's video files, and looks up only the ends before a pause."""
+    starts = sorted(ms for ms in map(video_ms, _names(hour.folder)) if ms is not None)
+    ends = [
+        at
+        for at, (ms, later) in enumerate(zip(starts, [*starts[1:], 1 << 40], strict=False))
+        if (later - ms) * 1_000_000 > _USUAL_FILE_NS
+    ]
+    with suppress(OSError, ValueError):  # no index, or an empty one
+        index = hour.folder / FRAMES_FILE
+        rows = np.memmap(index, FRAME_ROW, "r", shape=index.stat().st_size // FRAME_ROW.itemsize)
+        files, times = np.asarray(rows["file_ms"]), np.asarray(rows["utc_ns"])
+        for first, last in zip([0, *(at + 1 for at in ends)], ends, strict=False):
+            begin_ns, least_ns = (hour.begins_ns + starts[at] * 1_000_000 for at in (first, last))
+            row = bisect_right(files, starts[last]) - 1
+            yield (
+                begin_ns,
+                max(least_ns, int(times[row])) if files[row] == starts[last] else least_ns,
+            )
 
 
 def _written_ns(file: Path) -> int:
@@ -172,15 +247,20 @@ def _written_ns(file: Path) -> int:
         return 0
 
 
-def _of_hour(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
+def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
     if hour.begins_ns + HOUR_NS + _OVERLAP_NS <= start_ns or hour.begins_ns >= end_ns:
-        return np.zeros(0, SELECTED_ROW)
+        return np.zeros(0, FRAME_ROW)
     rows = read_rows(hour.folder)
     rows = rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)]
     if len(rows):
-        there = set(os.listdir(hour.folder))  # files are deleted when the disk is full
+        there = set(_names(hour.folder))  # files are deleted when the disk is full
         gone = [ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) not in there]
-        rows = rows[~np.isin(rows["file_ms"], gone)]
+        rows = rows[~np.isin(rows["file_ms"], gone)] if gone else rows
+    return rows
+
+
+def _of_hour(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
+    rows = _stored_rows(hour, start_ns, end_ns)
     found = np.zeros(len(rows), SELECTED_ROW)
     for name in FRAME_ROW.names or ():
         found[name] = rows[name]

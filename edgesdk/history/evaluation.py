@@ -5,6 +5,7 @@ given time.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -26,7 +27,8 @@ class EvaluatedFrame(NamedTuple):
     """Holds the operators' values for a frame by index, and the gate that *held* it, if any.
 
     *usual* is the median score of each label's best detection in the preceding frames. *regions*
-    holds the regions of detectors that run on regions, by operator index.
+    holds the regions of detectors that run on regions, by operator index. *damage* names a file of
+    stored values that could not be read.
     """
 
     info: FrameInfo
@@ -34,6 +36,7 @@ class EvaluatedFrame(NamedTuple):
     values: dict[int, Any]
     usual: dict[str, float]
     regions: Mapping[int, Detections] = MappingProxyType({})
+    damage: str = ""
 
     @property
     def detections(self) -> dict[int, Detections]:
@@ -71,7 +74,15 @@ def evaluate(
         stored.close()
     assert nearest is not None
     usual = {label: float(np.median(scores)) for label, scores in best.items()}
-    return nearest._replace(usual=usual)
+    return nearest._replace(usual=usual, damage=stored.damage)
+
+
+def evaluate_all(
+    plan: ExecutionPlan, camera: str, folder: Path, rows: NDArray[np.void]
+) -> list[EvaluatedFrame]:
+    """Evaluates each of *rows*, as :func:`evaluate` does."""
+    with closing(ValueReader(folder)) as stored:
+        return list(_frames(StageGraph(plan, camera), rows, stored))
 
 
 def _frames(

@@ -22,6 +22,9 @@ from edgesdk.capture.recording_files import FRAME_ROW, FRAMES_FILE, HOUR_MS, vid
 from edgesdk.history.values import VALUES_FILE, is_value_store
 from edgesdk.history.verdicts import VERDICTS_FILE, Verdict
 
+EVENTS_SUFFIX, EVENTS_TAG = ".events", b"edgesdk events "
+"""The end of the name, and the first bytes, of a file of :mod:`~edgesdk.history.event_cache`."""
+
 _HEADER_BYTES = 1 << 16
 _LINE_BYTES = 1 << 24
 _PACKED = re.compile(r".+\.[0-9a-f]{8}\.parquet")
@@ -32,7 +35,7 @@ class HourFiles(NamedTuple):
     """Lists the entries of an hour's folder by kind; *videos* in the order of their names.
 
     *frames* (the index) and *values* (with SQLite's side files) belong to the video. *results* has
-    the JSON lines, the Parquet files and the annotations.
+    the JSON lines, the Parquet files, their event caches and the annotations.
     """
 
     videos: list[Path]
@@ -110,15 +113,18 @@ def is_results_file(file: Path) -> bool:
             return _begins_with(file, lambda line: decode(line).app == file.stem)
         if is_packed_name(file):
             return _has_result_columns(file)
+        if file.suffix == EVENTS_SUFFIX:
+            with file.open("rb") as stream:
+                return stream.read(len(EVENTS_TAG)) == EVENTS_TAG
         if file.suffix == ".packing":  # of a process that was killed
             with file.open("rb") as stream:
                 return stream.read(len(_PARQUET)) == _PARQUET
     return False
 
 
-def is_packed_name(file: Path) -> bool:
+def is_packed_name(file: Path | str) -> bool:
     """Returns whether *file* is named as packed results are: ``people.5b20a39a.parquet``."""
-    return bool(_PACKED.fullmatch(file.name))
+    return bool(_PACKED.fullmatch(os.path.basename(file)))
 
 
 def delete_files(files: Iterable[Path]) -> int:

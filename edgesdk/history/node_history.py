@@ -27,6 +27,7 @@ from edgesdk.history.hour_files import is_results_file
 from edgesdk.history.housekeeping import Housekeeper
 from edgesdk.history.ownership import HISTORY_VERSION, CameraFolders, RetentionSettings, owner_id
 from edgesdk.history.query import OF_ITS_OWN
+from edgesdk.history.result_worker import CacheRefresher
 from edgesdk.history.results import HistorySink
 from edgesdk.history.values import ValueWriter
 from edgesdk.records import Provenance
@@ -82,6 +83,7 @@ class LiveHistory(BlankHistory):
         self._asking: threading.Thread | None = None
         self._packing: subprocess.Popen[bytes] | None = None
         self._working: subprocess.Popen[bytes] | None = None
+        self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
         self._changed, self._closed = threading.Event(), False
         self._thread = threading.Thread(target=self._tend, name="retention", daemon=True)
@@ -159,6 +161,7 @@ class LiveHistory(BlankHistory):
         self._writer.close(_CLOSE_SECONDS)
         if self._thread.is_alive():
             self._thread.join(max(0.0, until - time.monotonic()))
+        self._refresher.close()
         if self._working is not None:
             self._working.kill()
             with suppress(subprocess.TimeoutExpired):
@@ -234,6 +237,8 @@ class LiveHistory(BlankHistory):
             return
         if self._packing is None or self._packing.poll() is not None:
             self._packing = self._pack(hours)
+        newest = sorted(hours, key=lambda hour: -hour.begins_ns)
+        self._refresher.start([str(hour.folder) for hour in newest])
         ended = self._working is None or self._working.poll() is not None
         if ended and self._recorded and self._clock() > self._work_at:
             self._work_at = self._clock() + _WORK_SECONDS

@@ -1,154 +1,188 @@
-"""Implements the web UI's history requests; see :class:`edgesdk.snapshot.PastView`."""
+"""Implements the web UI's history requests; see :class:`edgesdk.snapshot.PastView`.
+
+Every node with a web UI has one, so the modules that do the work are imported on first use.
+"""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from edgesdk.errors import UsageError
-from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.history.archive import Archive
-from edgesdk.history.evaluation import evaluate
-from edgesdk.history.pictures import jpeg_of
-from edgesdk.history.query import ask
-from edgesdk.history.verdicts import Verdict, export_coco, keep_verdict, read_verdicts
-from edgesdk.values import Detections
+from edgesdk.errors import EdgeError, UsageError
 
-_STEPS = 240
-# Trackers need the frames before the requested one.
-_BEFORE_NS, _AFTER_NS = 10_000_000_000, 2_000_000_000
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.archive import Archive
+    from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.operations import HistoryOperations
+    from edgesdk.runtime import Node
+
+_VERB = "history.view"
+_TIMEOUTS = {"events": 6.0, "export": 300.0}
+_TIMEOUT_SECONDS = 30.0
+_NO_HISTORY = "this node stores no results; set path in a [history] table"
+
+
+class _PeerRequest(msgspec.Struct):
+    operation: str
+    body: dict[str, Any]
 
 
 class PastPage:
-    """Implements :class:`~edgesdk.snapshot.PastView` over a node's folder; *plan* returns what the
-    node runs now. Any thread."""
+    """Implements :class:`~edgesdk.snapshot.PastView` over the folder *root*, which is None for a
+    node without a history. Thread-safe.
 
-    def __init__(self, root: Path, plan: Callable[[], ExecutionPlan | None]) -> None:
-        self._archive = Archive(root)
-        self._plan = plan
+    *plan* returns what the node runs now. *node* supplies camera settings and peers.
+    """
 
-    has_history = True
+    def __init__(
+        self, root: Path | None, plan: Callable[[], ExecutionPlan | None], node: Node | None = None
+    ) -> None:
+        self._root, self._plan, self._node = root, plan, node
+        self._peers: Any = node and getattr(node.inference.member, "peer_requests", None)
+        self._lock = threading.Lock()
+        self._loaded: tuple[CameraAccess, HistoryOperations | None] | None = None
+
+    @property
+    def has_history(self) -> bool:
+        """Returns whether this node stores results."""
+        return self._root is not None
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        raise UsageError(f"unknown operation {operation!r}")
+        """Runs *operation* on *node*, by default this one; ``events`` on all. ``csv`` returns
+        the chunks of a local query's result. Raises EdgeError."""
+        if operation == "events":
+            return self._events(body)
+        if operation == "csv":
+            return self._csv(body["sql"])
+        if node in ("", self._load()[0].node):
+            return self._run(operation, body, None)
+        if self._peers is None:
+            raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
+        seconds = _TIMEOUTS.get(operation, _TIMEOUT_SECONDS)
+        return self._peers.ask(node, _VERB, {"operation": operation, "body": body}, seconds)
+
+    def answer_peer(self, caller: str, request: Any) -> Any:
+        """Runs the operation that the node *caller* has requested. Raises EdgeError."""
+        from edgesdk.history.operations import converted
+
+        asked = converted(request, _PeerRequest)
+        return self._run(asked.operation, asked.body, caller)
 
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its detection counts per time step."""
-        step_ns = max(1, (end_ns - start_ns) // _STEPS)
-        found: dict[str, list[list[int]]] = {}
-        note = ""
-        files = self._archive.results(start_ns, end_ns)
-        if any(file.stat().st_size for file in files):
-            try:
-                for camera, step, *most in ask(files, start_ns=start_ns, step_ns=step_ns).rows:
-                    if 0 <= step < _STEPS:
-                        found.setdefault(camera, []).append([step, *most])
-            except UsageError as error:
-                note = str(error)
-        cameras = {
-            camera: {
-                "video": [
-                    [begin // 1_000_000, end // 1_000_000]
-                    for begin, end in self._archive.recorded(camera, start_ns, end_ns)
-                ],
-                "found": found.get(camera, []),
-            }
-            for camera in self._archive.cameras()
-        }
-        return {"step_ms": step_ns / 1e6, "cameras": cameras, "note": note}
+        found: Mapping[str, Any] = self.call(
+            "timeline", {"at": start_ns / 1e6, "until": end_ns / 1e6}
+        )
+        return found
 
     def picture(self, camera: str, utc_ns: int) -> bytes | None:
-        """Returns the frame nearest to *utc_ns* as a JPEG. Raises CaptureError."""
-        rows = self._near(camera, utc_ns)
-        if not len(rows):
-            return None
-        row = rows[abs(rows["utc_ns"] - utc_ns).argmin()]
-        return jpeg_of(self._archive.root / camera, row)
+        """Returns the frame nearest to *utc_ns* as a JPEG."""
+        found: bytes | None = self.call("image", {"camera": camera, "at": utc_ns / 1e6})
+        return found
 
     def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns the operators' outputs for the processed frame nearest to *utc_ns*."""
-        rows = self._near(camera, utc_ns)
-        if not len(rows):
-            return None
-        plan = self._plan()
-        operators: list[dict[str, Any]] = []
-        if plan is not None and camera in plan.cameras:
-            folder = self._archive.root / camera
-            looked = evaluate(plan, camera, folder, rows, utc_ns)
-            info = looked.info
-            frame = info.capture_utc_ns, info.incarnation, info.sequence
-            width, height = info.width, info.height
-            for index, value in looked.detections.items():
-                planned = plan.operators[index]
-                regions = looked.regions.get(index, Detections.empty())
-                operators.append(
-                    {
-                        "name": planned.name,
-                        "where": planned.location,
-                        "applications": sorted(planned.applications),
-                        "items": _items(value, width, height),
-                        "regions": _items(regions, width, height),
-                    }
-                )
-        else:
-            row = rows[abs(rows["utc_ns"] - utc_ns).argmin()]
-            frame = int(row["utc_ns"]), int(row["incarnation"]), int(row["sequence"])
-            width, height = int(row["width"]), int(row["height"])
-        verdicts = [v for v in read_verdicts(self._archive.verdicts()) if v.utc_ns == frame[0]]
-        return {
-            # A browser's numbers are exact up to 2^53.
-            "utc_ns": str(frame[0]),
-            "incarnation": frame[1],
-            "sequence": frame[2],
-            "width": width,
-            "height": height,
-            "operators": operators,
-            "verdicts": [msgspec.to_builtins(v) for v in verdicts if v.camera == camera],
-        }
+        found: Mapping[str, Any] | None = self.call(
+            "moment", {"camera": camera, "at": utc_ns / 1e6}
+        )
+        return found
 
     def judge(self, said: bytes) -> None:
         """Stores an annotation, given as JSON of :class:`~edgesdk.history.verdicts.Verdict`. Raises
         UsageError.
         """
+        from edgesdk.history.verdicts import Verdict, keep_verdict
+
         try:
             verdict = msgspec.json.decode(said, type=Verdict, strict=False)
         except msgspec.MsgspecError as error:
             raise UsageError(f"invalid annotation: {error}") from None
-        there = verdict.camera in self._archive.cameras()
-        at = verdict.utc_ns
-        if not there or not len(self._archive.pictures(verdict.camera, at, at + 1)):
+        archive, at = self._archive(), verdict.utc_ns
+        there = verdict.camera in archive.cameras()
+        if not there or not len(archive.pictures(verdict.camera, at, at + 1)):
             raise UsageError("no such frame is recorded")
-        keep_verdict(self._archive.root, verdict)
+        try:
+            keep_verdict(archive.root, verdict)
+        except OSError as error:
+            raise UsageError(f"the annotation cannot be stored: {error.strerror}") from None
 
     def export(self) -> bytes:
         """Returns all annotations and their images as a ZIP archive in COCO format."""
+        from edgesdk.history.verdicts import export_coco, read_verdicts
+
+        archive = self._archive()
         with tempfile.TemporaryFile() as made:
-            export_coco(self._archive.root, read_verdicts(self._archive.verdicts()), made)
+            export_coco(archive.root, read_verdicts(archive.verdicts()), made)
             made.seek(0)
             return made.read()
 
     def query(self, sql: str) -> Mapping[str, Any]:
-        """Returns ``columns`` and ``rows`` of one SELECT. Raises UsageError."""
-        found = ask(self._archive.results(), sql)
-        return {"columns": found.columns, "rows": found.rows}
+        """Returns ``columns`` and ``rows`` of one SELECT, and whether further rows were
+        ``truncated``. Raises UsageError."""
+        from edgesdk.history.query import MOST_ROWS, ask
 
-    def _near(self, camera: str, utc_ns: int) -> Any:
-        """Returns the frames around the one nearest to *utc_ns*, at any distance."""
-        there = camera in self._archive.cameras()
-        at = self._archive.nearest(camera, utc_ns) if there else None
-        if at is None:
-            return ()
-        return self._archive.pictures(camera, at - _BEFORE_NS, at + _AFTER_NS)
+        found = ask(self._archive().results(), sql)
+        truncated = len(found.rows) == MOST_ROWS
+        return {"columns": found.columns, "rows": found.rows, "truncated": truncated}
 
+    def _csv(self, sql: str) -> Iterator[bytes]:
+        from edgesdk.history.query_csv import table_csv
 
-def _items(found: Detections, width: int, height: int) -> list[dict[str, Any]]:
-    """Returns *found* as JSON items, with boxes as fractions of the frame."""
-    items: list[dict[str, Any]] = found.to_json()["items"]
-    for item in items:
-        x1, y1, x2, y2 = item["box"]
-        item["box"] = [x1 / width, y1 / height, x2 / width, y2 / height]
-    return items
+        found = self.query(sql)
+        cut = f"Incomplete: only {len(found['rows'])} rows; use edgesdk query --csv for all of them"
+        return table_csv(found["columns"], [*found["rows"], *([[cut]] * found["truncated"])])
+
+    def _archive(self) -> Archive:
+        from edgesdk.history.archive import Archive
+
+        if self._root is None:
+            raise UsageError(_NO_HISTORY)
+        return Archive(self._root)
+
+    def _load(self) -> tuple[CameraAccess, HistoryOperations | None]:
+        from edgesdk.history.camera_access import CameraAccess
+        from edgesdk.history.operations import HistoryOperations
+
+        with self._lock:
+            if self._loaded is None:
+                access = CameraAccess(self._root or Path(), self._node)
+                has = self.has_history
+                operations = HistoryOperations(self._archive(), self._plan, access) if has else None
+                self._loaded = access, operations
+            return self._loaded
+
+    def _run(self, operation: str, body: Any, caller: str | None) -> Any:
+        operations = self._load()[1]
+        if operations is not None:
+            return operations.run(operation, body, caller)
+        timeline = {"step_ms": 1, "cameras": {}, "note": _NO_HISTORY, "complete": True}
+        return {"events": {}, "timeline": timeline}.get(operation)
+
+    def _events(self, body: Mapping[str, Any]) -> Any:
+        from edgesdk.history.cluster_events import merge_events
+        from edgesdk.history.event_index import EventQuery
+        from edgesdk.history.operations import NodeEvents, converted
+
+        query, own = converted(body, EventQuery), self._load()[0].node
+        request = {"operation": "events", "body": msgspec.to_builtins(query)}
+        answers: dict[str, Any] = {}
+        absent: dict[str, str] = {}
+        with ThreadPoolExecutor(1, "events") as thread:
+            local = thread.submit(self._run, "events", body, None)
+            if self._peers is not None:
+                answers, absent = self._peers.ask_all(_VERB, request, _TIMEOUTS["events"])
+        pages = {}
+        for node in (own, *answers):
+            try:
+                answer = local.result() if node == own else answers[node]
+                pages[node] = converted(answer, NodeEvents)
+            except EdgeError as error:  # noqa: PERF203
+                absent[node] = str(error)
+        return merge_events(pages, absent, query.limit, own)

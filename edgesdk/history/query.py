@@ -195,21 +195,6 @@ class ResultTables:
                 if str(kind).startswith("STRUCT(items "):
                     yield app, name, str(kind)
 
-    def most_found(self, start_ns: int, step_ns: int) -> Iterator[list[Any]]:
-        """Yields camera, step, the most objects that any output had at once in that step, and when,
-        in milliseconds.
-        """
-        parts = [
-            f"SELECT camera, time, len({_name(output)}.items) AS n FROM {_name(app)}"
-            for app, output, _ in self._found()
-        ]
-        if parts:
-            step = f"(epoch_us(time) * 1000 - {start_ns}) // {step_ns}"
-            most = "max(n), arg_max(epoch_ms(time), n)"
-            sql = f"SELECT camera, {step} AS step, {most} FROM ({' UNION ALL '.join(parts)})"
-            rows = self._database.execute(f"{sql} WHERE n > 0 GROUP BY ALL ORDER BY ALL").fetchall()
-            yield from map(list, rows)
-
     def _add(self, app: str, files: Sequence[Path]) -> None:
         lines = [file for file in files if file.suffix != ".parquet"]
         packed = [file for file in files if file.suffix == ".parquet"]
@@ -333,14 +318,10 @@ def packed_frames(file: Path) -> Iterator[tuple[tuple[int, int], int]]:
 
 
 class _Question(msgspec.Struct):
-    """A request to the query process: *sql*, or detection counts per *step_ns* since
-    *start_ns*.
-    """
+    """A request to the query process."""
 
     files: list[str]
-    sql: str = ""
-    start_ns: int = 0
-    step_ns: int = 0
+    sql: str
     cameras: list[CameraRow] = []
 
 
@@ -350,22 +331,14 @@ class _Answer(msgspec.Struct):
     mistake: str = ""
 
 
-def ask(
-    files: Sequence[Path],
-    sql: str = "",
-    *,
-    start_ns: int = 0,
-    step_ns: int = 0,
-    cameras: Sequence[tuple[Any, ...]] = (),
-) -> QueryResult:
+def ask(files: Sequence[Path], sql: str, *, cameras: Sequence[tuple[Any, ...]] = ()) -> QueryResult:
     """Runs *sql* over *files* in a separate process, to protect the node's memory and CPU time.
 
-    Values are JSON-compatible, with at most ten thousand rows. Without *sql*, the rows are camera,
-    step number, the highest object count of any output in that step, and its time in milliseconds.
-    Raises UsageError, also after a timeout of one minute.
+    Values are JSON-compatible, with at most ten thousand rows. Raises UsageError,
+    also after a timeout of one minute.
     """
     rows = [CameraRow(*camera) for camera in cameras]
-    question = _Question([str(file) for file in files], sql, start_ns, step_ns, rows)
+    question = _Question([str(file) for file in files], sql, rows)
     try:
         done = subprocess.run(
             [sys.executable, "-c", OF_ITS_OWN],
@@ -390,10 +363,8 @@ def ask(
 def _answer(question: _Question) -> _Answer:
     try:
         tables = ResultTables(map(Path, question.files), question.cameras)
-        if question.sql:
-            found = tables.query(question.sql)
-            return _Answer(found.columns, [list(row) for row in found.rows[:MOST_ROWS]])
-        return _Answer(rows=list(tables.most_found(question.start_ns, question.step_ns)))
+        found = tables.query(question.sql)
+        return _Answer(found.columns, [list(row) for row in found.rows[:MOST_ROWS]])
     except UsageError as error:
         return _Answer(mistake=str(error))
 
@@ -401,9 +372,12 @@ def _answer(question: _Question) -> _Answer:
 def main() -> None:
     """Packs the hours whose folders the command line names; without one, answers the question on
     standard input."""
+    from edgesdk.history.result_worker import refresh_hour
+
     for folder in sys.argv[1:]:
         with suppress(FileNotFoundError):  # retention deleted it first
             pack_hour(Path(folder))
+        refresh_hour(folder)
     if not sys.argv[1:]:
         question = msgspec.json.decode(sys.stdin.buffer.read(), type=_Question)
         encoder = msgspec.json.Encoder(enc_hook=str, decimal_format="number")

@@ -317,10 +317,12 @@ def last_incarnation(file: Path) -> int:
 class ValueReader:
     """Reads the values of one camera. For one thread; damaged values count as missing.
 
-    Its methods raise HistoryError where a file has a newer format.
+    Its methods raise HistoryError where a file has a newer format. ``damage`` describes the
+    last file that could not be read.
     """
 
     def __init__(self, camera: Path) -> None:
+        self.damage = ""
         self._camera = camera
         self._hours: dict[Path, sqlite3.Connection | None] = {}
         self._tables: dict[Path, set[str]] = {}
@@ -403,7 +405,7 @@ class ValueReader:
                     tables = self._tables[folder] = _tables(database)
                     self._hours[folder] = database if "gates" in tables else None
                 except sqlite3.Error as error:
-                    log.warning("history: %s cannot be read: %s", file, error)
+                    self._report(file, error)
         return self._hours[folder]
 
     def _one(self, folder: Path, sql: str, key: tuple[Any, ...]) -> Any:
@@ -411,9 +413,13 @@ class ValueReader:
         try:
             return None if database is None else database.execute(sql, key).fetchone()
         except sqlite3.Error as error:
-            log.warning("history: %s cannot be read: %s", folder / VALUES_FILE, error)
+            self._report(folder / VALUES_FILE, error)
             self._hours[folder] = None
             return None
+
+    def _report(self, file: Path, error: sqlite3.Error) -> None:
+        self.damage = f"{file} cannot be read: {error}"
+        log.warning("history: %s", self.damage)
 
     def _made_by(self, folder: Path, number: str) -> Provenance:
         key = folder, number

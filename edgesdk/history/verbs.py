@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.verbs import Verb
@@ -15,10 +16,12 @@ from edgesdk.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.history.fill import FillServer
+    from edgesdk.history.page import PastPage
     from edgesdk.runtime import Node
 
 # Large enough for one minute of recorded video that a peer sends for processing.
 _FILL_BYTES = 64 << 20
+_VIEW_BYTES = 16 << 10
 
 
 def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
@@ -48,7 +51,19 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
             server = fill_server()
         return server.answer(body)
 
+    @cache
+    def page() -> PastPage:
+        from edgesdk.history.page import PastPage
+
+        return PastPage(None if root is None else Path(root), lambda: node().plan, node())
+
+    def view(request: tuple[str, Any]) -> Any:
+        with filling:
+            local = page()
+        return local.answer_peer(*request)
+
     return {
+        "history.view": Verb(view, for_nodes=True, most_bytes=_VIEW_BYTES, with_caller=True),
         "history.fill": Verb(fill, for_nodes=True, most_bytes=_FILL_BYTES),
         "history.query": Verb(query),
         "history.forget": Verb(forget),

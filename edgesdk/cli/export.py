@@ -1,0 +1,57 @@
+"""``edgesdk export``: saves a camera's recording as an MP4 clip."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from edgesdk.cli.options import ConfigFile, HistoryFolder
+
+
+def export(
+    camera: Annotated[str, typer.Argument(metavar="CAMERA", help="Camera name.")],
+    since: Annotated[
+        str,
+        typer.Argument(metavar="FROM", help='Start time, such as "yesterday 15:00" or 2h (ago).'),
+    ],
+    until: Annotated[
+        str, typer.Argument(metavar="TO", help='End time, such as "2026-12-17 15:10" or now.')
+    ],
+    out: Annotated[
+        Path, typer.Option("--out", "--output", "-o", metavar="FILE", help="The MP4 file to write.")
+    ],
+    boxes: Annotated[
+        bool, typer.Option("--boxes", help="Re-encode with the stored boxes drawn in.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    history: HistoryFolder = None,
+    config: ConfigFile = None,
+) -> None:
+    """Save a camera's recording as an MP4 clip, without re-encoding where possible.
+
+    \b
+    Example:
+      edgesdk export door "yesterday 15:00" "yesterday 15:10" -o clip.mp4
+    """
+    from edgesdk.cli.display import progress_display
+    from edgesdk.cli.interrupts import interrupts
+    from edgesdk.cli.past import find_span
+    from edgesdk.history.export import export_clip
+    from edgesdk.host.settings import run_settings
+
+    def progress(share: float) -> None:
+        if interrupts.asked.is_set():
+            raise typer.Exit(130)
+        tell("exporting", share)
+
+    span = find_span(run_settings(config), since, until, history)
+    with interrupts, progress_display(False) as tell:
+        summary, warnings = export_clip(
+            span, camera, out, boxes=boxes, overwrite=force, progress=progress
+        )
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    print(summary)

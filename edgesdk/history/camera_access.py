@@ -1,0 +1,82 @@
+"""Decides which cameras of a history folder a node lists, and to whom it sends their frames."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.errors import HistoryError
+from edgesdk.history.ownership import FolderMark, read_mark, read_owner_id
+from edgesdk.runtime.node_spec import node_name, state_directory
+
+if TYPE_CHECKING:
+    from edgesdk.config import CameraConfig
+    from edgesdk.runtime import Node
+
+
+class CameraAccess:
+    """Applies the current configuration of *node* to the folders under *root*. Thread-safe.
+
+    A *caller* is the name in a peer's certificate, empty for an administrator's, and None for the
+    node's own UI. ``node`` is the name by which its peers know it.
+    """
+
+    def __init__(self, root: Path, node: Node | None) -> None:
+        self._root, self._node = root, node
+        self._member: Any = node and node.inference.member
+        credentials = getattr(self._member, "credentials", None)
+        own = "" if node is None else node_name(node.config.node)
+        self.node: str = credentials.node_id if credentials else own
+        self._owner = "" if node is None else read_owner_id(state_directory(node.config.node))
+
+    def owns(self, folder: str) -> bool:
+        """Returns whether the node has marked a camera's *folder* as its own."""
+        mark = self._mark(folder)
+        return mark is not None and mark.belongs_to(self._owner, folder)
+
+    def listed(self, folders: Iterable[str], caller: str | None) -> dict[str, str]:
+        """Returns the titles of those *folders* that the node answers for.
+
+        Nodes may share a history folder, and each event must be listed by one of them only.
+        """
+        peers, found = self._sites(), {}
+        for folder in folders:
+            mark = self._mark(folder)
+            if mark and mark.owner != self._owner and (caller is not None or mark.node in peers):
+                continue
+            camera = self._camera(folder)
+            found[folder] = camera.title if camera else ""
+        return found
+
+    def refusal(self, folder: str, caller: str | None) -> str:
+        """Returns why *caller* may not have images or video from *folder*; empty if it may."""
+        if caller is None:
+            return ""
+        camera, cluster = self._camera(folder), self._node and self._node.config.cluster
+        remedy = f"Open the web UI of {self.node} to see them"
+        if camera is None or not cluster:  # its setting is unknown
+            return (
+                f"{folder} is not a camera of {self.node} now, so its frames stay there. {remedy}"
+            )
+        # The site is the one in the caller's handshake, as for offloading.
+        is_near = self._sites().get(caller) == cluster.site
+        if camera.frames == "cluster" or (camera.frames == "site" and is_near):
+            return ""
+        rule = f'stay on their {camera.frames} (frames = "{camera.frames}")'
+        return f"The frames of {camera.title or folder} {rule}. {remedy}"
+
+    def _sites(self) -> dict[str, str]:
+        return {peer.node_id: peer.site for peer in getattr(self._member, "peers", list)()}
+
+    def _camera(self, folder: str) -> CameraConfig | None:
+        mark = self._mark(folder)
+        if self._node is None or (mark and not mark.belongs_to(self._owner, folder)):
+            return None
+        return self._node.spec.cameras.get(mark.camera if mark else folder)
+
+    def _mark(self, folder: str) -> FolderMark | None:
+        with suppress(HistoryError, OSError):
+            return read_mark(self._root / folder)
+        return None

@@ -1,0 +1,201 @@
+"""The read-only requests of the web UI about one node's history, from that node or from a peer.
+
+A request is a body of plain data, which is validated here. Its times are UTC milliseconds.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import numpy as np
+
+from edgesdk.errors import CaptureError, HistoryError, UsageError
+from edgesdk.history.archive import HOUR_NS, SECOND, Archive
+from edgesdk.history.event_index import MOST_EVENTS, EventIndex, EventQuery, EventRow, Position
+from edgesdk.history.event_summary import PEAK_US, Box, highest
+from edgesdk.history.frame_details import FrameDetails
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.playback import ClipStore
+
+_STEPS = 240
+_OVERLAY_NS = 120 * SECOND
+
+_Name = Annotated[str, msgspec.Meta(max_length=1000)]
+_Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 42)]
+_Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
+class _Body(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the arguments of all operations but ``events``. *at* is a time or a period's start."""
+
+    camera: _Name = ""
+    at: _Time = 0.0
+    until: _Time = 0.0
+    box: Box | None = None
+    place: tuple[_Share, _Share] = (0.5, 0.5)
+    codecs: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=8)] = ("h264",)
+    seek: bool = True
+    boxes: bool = False
+    clip: _Name = ""
+    offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] = 0
+    length: Annotated[int, msgspec.Meta(ge=0, le=4 << 20)] = 0
+
+    @property
+    def at_ns(self) -> int:
+        return round(self.at * 1000) * 1000
+
+    @property
+    def until_ns(self) -> int:
+        return round(self.until * 1000) * 1000
+
+
+class NodeEvents(msgspec.Struct):
+    """Holds one node's page of events; see :class:`~edgesdk.history.event_index.FoundEvents`.
+
+    *cameras* maps the names of those with stored data to their titles. It is None if the node has
+    no history.
+    """
+
+    events: Annotated[list[EventRow], msgspec.Meta(max_length=MOST_EVENTS)] = []
+    next: Position | None = None
+    labels: list[_Name] = []
+    notes: list[str] = []
+    cameras: dict[_Name, _Name] | None = None
+
+
+class HistoryOperations:
+    """Runs operations on *archive*; *plan* returns what the node runs now. Thread-safe."""
+
+    def __init__(
+        self, archive: Archive, plan: Callable[[], ExecutionPlan | None], access: CameraAccess
+    ) -> None:
+        self._archive, self._access = archive, access
+        self._index = EventIndex(archive, access.owns)
+        self._frames = FrameDetails(archive, plan)
+        self._store: ClipStore | None = None
+        self._lock = threading.Lock()
+
+    def run(self, operation: str, body: Any, caller: str | None = None) -> Any:
+        """Returns the result as plain data or structs. Raises UsageError and HistoryError.
+
+        *caller* is the name of the requesting peer, empty for an administrator's certificate, and
+        None for this node's own UI.
+        """
+        frames = self._frames
+        of_camera: dict[str, Callable[[_Body], Any]] = {
+            "image": lambda b: frames.image(b.camera, b.at_ns),
+            "thumbnail": lambda b: frames.thumbnail(b.camera, b.at_ns, b.box),
+            "moment": lambda b: frames.moment(b.camera, b.at_ns),
+            "why": lambda b: frames.why(b.camera, b.at_ns, b.place),
+            "overlay": self._overlay,
+            "playback": lambda b: self._clips.playback(b.camera, b.at_ns, b.codecs, seek=b.seek),
+            "export": self._export,
+            "read": lambda b: self._clips.read(b.camera, b.clip, b.offset, b.length),
+        }
+        try:
+            self._archive.check_version()
+            if operation == "events":
+                return self._events(converted(body, EventQuery), caller)
+            request = converted(body, _Body)
+            if operation == "timeline":
+                return self._timeline(request.at_ns, request.until_ns, caller)
+            if operation not in of_camera:
+                raise UsageError(f"the operation {operation[:80]!r} is unknown to this version")
+            if request.camera not in self._archive.cameras():
+                return None
+            if refusal := self._access.refusal(request.camera, caller):
+                raise UsageError(refusal)
+            return of_camera[operation](request)
+        except CaptureError:  # the file is damaged, or has just expired
+            return None
+        except OSError as error:
+            raise HistoryError(f"{error.filename}: {error.strerror}") from None
+
+    @property
+    def _clips(self) -> ClipStore:
+        from edgesdk.history.playback import ClipStore  # loads FFmpeg
+
+        with self._lock:
+            self._store = self._store or ClipStore(self._archive)
+            return self._store
+
+    def _events(self, query: EventQuery, caller: str | None) -> NodeEvents:
+        titles = self._access.listed(self._archive.cameras(), caller)
+        cameras = [name for name in titles if query.camera in ("", name)]
+        found = self._index.search(query, cameras, self._access.node)
+        groups: dict[tuple[str, int], list[EventRow]] = {}
+        for event in found.events:
+            event.title = titles[event.camera]
+            groups.setdefault((event.camera, event.best_us * 1000 // HOUR_NS), []).append(event)
+        for (camera, _), events in groups.items():
+            times = np.array([event.best_us * 1000 for event in events])
+            span = int(times.min()) - SECOND, int(times.max()) + SECOND
+            is_private = bool(self._access.refusal(camera, caller))
+            for _, rows in self._archive.indexes(camera, *span):
+                first, end = np.searchsorted(
+                    np.sort(rows["utc_ns"]), [times - SECOND, times + SECOND]
+                )
+                for at in np.flatnonzero(first < end):
+                    events[at].video = "private" if is_private else "recorded"
+        labels = sorted(label[:1000] for label in found.labels if label)[:1000]
+        notes = list(dict.fromkeys(found.notes))[:5]
+        return NodeEvents(found.events, found.next, labels, notes, titles)
+
+    def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> Mapping[str, Any]:
+        """Returns each camera's recorded periods, and its object counts per time step."""
+        titles = self._access.listed(self._archive.cameras(), caller)
+        start_us, end_us = start_ns // 1000, end_ns // 1000
+        step_us = max(PEAK_US, (end_us - start_us) // _STEPS)
+        peaks: Mapping[str, list[tuple[int, int]]] = {}
+        note, is_complete = "", True
+        try:
+            peaks, is_complete = self._index.peaks(list(titles), start_us, end_us, step_us)
+        except HistoryError as error:
+            note = str(error)
+        cameras = {}
+        for camera, title in titles.items():
+            since = ((at - start_us, count) for at, count in peaks.get(camera, ()))
+            periods = self._archive.recorded(camera, start_ns, end_ns)
+            cameras[camera] = {
+                "title": title,
+                "video": [[begin // 1_000_000, end // 1_000_000] for begin, end in periods],
+                "found": [
+                    [at // step_us, count, (start_us + at) // 1000]
+                    for at, count in highest(since, step_us)
+                ],
+                "refusal": self._access.refusal(camera, caller),
+            }
+        return {
+            "step_ms": step_us / 1000,
+            "cameras": cameras,
+            "note": note,
+            "complete": is_complete,
+        }
+
+    def _overlay(self, body: _Body) -> Any:
+        with suppress(HistoryError):  # the video plays anyway, and the frame's note has the reason
+            end_ns = min(body.until_ns, body.at_ns + _OVERLAY_NS)
+            return self._frames.overlay(body.camera, body.at_ns, end_ns)
+        return {}
+
+    def _export(self, body: _Body) -> Any:
+        def overlay(start_ns: int, end_ns: int) -> Any:
+            return self._frames.overlay(body.camera, start_ns, end_ns + SECOND)
+
+        span = body.at_ns, body.until_ns
+        return self._clips.export(body.camera, *span, overlay if body.boxes else None)
+
+
+def converted(data: Any, kind: type[Any]) -> Any:
+    """Returns untrusted *data* as the struct *kind*. Raises UsageError."""
+    try:
+        return msgspec.convert(data, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"invalid request or response: {error}") from None

@@ -1,0 +1,170 @@
+"""Reads results in a subprocess, where DuckDB's memory and long scans do not affect the node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from edgesdk.errors import EdgeError, HistoryError
+from edgesdk.history.event_cache import (
+    CachedEvents,
+    ResultFiles,
+    applies_to,
+    read_cache,
+    read_header,
+    result_files,
+    save_cache,
+    updated,
+)
+from edgesdk.history.result_columns import PackedResults, ResultLine
+
+# `-m` would put the working directory first in the path.
+_COMMAND = (
+    "import sys; sys.path = [p for p in sys.path if p];"
+    "from edgesdk.history.result_worker import main; main()"
+)
+_TIMEOUT_SECONDS = 60.0
+# Fewer new results than this are read when they are requested.
+_BEHIND_BYTES = 256 << 10
+
+
+class _Summarise(msgspec.Struct, tag=True):
+    files: list[ResultFiles]
+    seconds: float
+
+
+class _Read(msgspec.Struct, tag=True):
+    files: list[str]
+    start_ns: int
+    end_ns: int
+
+
+class _Refresh(msgspec.Struct, tag=True):
+    folders: list[str]
+    parent: int
+
+
+def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
+    """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
+    first. Raises HistoryError."""
+    found: list[CachedEvents] = _ask(_Summarise(list(files), seconds), list[CachedEvents])
+    return found
+
+
+def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
+    """Returns the results of a short period in each packed file. Raises HistoryError."""
+    if not files:
+        return []
+    request = _Read(list(map(str, files)), start_ns, end_ns)
+    found: list[list[ResultLine]] = _ask(request, list[list[ResultLine]])
+    return found
+
+
+def _is_behind(files: ResultFiles) -> bool:
+    """Returns whether the cache of *files* is worth updating ahead of a request."""
+    header = read_header(files)
+    if header is None or not applies_to(header, files):
+        return bool(files.packed) or files.lines > _BEHIND_BYTES
+    return files.lines - header.read > _BEHIND_BYTES
+
+
+def refresh_hour(folder: str) -> None:
+    """Updates the caches in an hour's *folder*, in this process."""
+    for files in filter(_is_behind, result_files(folder)):
+        with suppress(EdgeError, OSError):  # a request for these events reports it
+            save_cache(files, updated(files, read_cache(files)))
+
+
+class CacheRefresher:
+    """Updates event caches ahead of requests, in a subprocess of low priority. For one thread."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._current: dict[str, int] = {}  # the modification times of folders that need nothing
+
+    def start(self, folders: Sequence[str]) -> None:
+        """Starts on those hours' *folders* that need it, in order, unless it is still busy."""
+        if self._process is not None and self._process.poll() is None:
+            return
+        known, self._current = self._current, {}
+        for at, folder in enumerate(folders):
+            with suppress(OSError):
+                changed_ns = os.stat(folder).st_mtime_ns
+                found = [] if known.get(folder) == changed_ns else result_files(folder)
+                if any(map(_is_behind, found)):
+                    self._current = known | self._current
+                    self._launch([one for one in folders[at:] if one == folder or one not in known])
+                    return
+                if not any(files.lines for files in found):  # appending leaves a folder's time
+                    self._current[folder] = changed_ns
+
+    def close(self) -> None:
+        """Ends the subprocess."""
+        if self._process is not None:
+            self._process.kill()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(0.2)
+
+    def _launch(self, folders: list[str]) -> None:
+        self._process = subprocess.Popen([sys.executable, "-c", _COMMAND], stdin=subprocess.PIPE)
+        assert self._process.stdin is not None
+        with self._process.stdin as pipe:
+            pipe.write(msgspec.json.encode(_Refresh(folders, os.getpid())))
+
+
+def main() -> None:
+    """Answers the request on standard input. Reports an error on standard error."""
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Summarise | _Read | _Refresh)
+    answer: list[Any] = []
+    try:
+        if isinstance(request, _Refresh):
+            _refresh(request)
+            return
+        if isinstance(request, _Read):
+            span = request.start_ns, request.end_ns
+            answer = [list(PackedResults(Path(file)).results(*span)) for file in request.files]
+        else:
+            until = time.monotonic() + request.seconds
+            for files in request.files:
+                if answer and time.monotonic() > until:
+                    break
+                try:
+                    answer.append(updated(files, read_cache(files)))
+                except FileNotFoundError:  # packed or deleted meanwhile
+                    answer.append(CachedEvents())
+    except (EdgeError, OSError) as error:
+        sys.exit(str(error).partition("\n")[0])
+    sys.stdout.buffer.write(msgspec.json.encode(answer))
+
+
+def _refresh(request: _Refresh) -> None:
+    os.nice(10)
+    for folder in request.folders:
+        if os.getppid() != request.parent:
+            return
+        refresh_hour(folder)
+
+
+def _ask(request: Any, answer: Any) -> Any:
+    try:
+        done = subprocess.run(
+            [sys.executable, "-c", _COMMAND],
+            input=msgspec.json.encode(request),
+            capture_output=True,
+            timeout=_TIMEOUT_SECONDS,
+            check=False,
+        )
+        return msgspec.json.decode(done.stdout, type=answer)
+    except subprocess.TimeoutExpired:
+        raise HistoryError("reading the stored results timed out after a minute") from None
+    except msgspec.DecodeError:
+        lines = done.stderr.decode(errors="replace").strip().splitlines()
+        raise HistoryError(lines[-1] if lines else "the results reader was killed") from None

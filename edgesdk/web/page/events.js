@@ -1,0 +1,199 @@
+// The events page: the cluster's tracks and line crossings, with filters that are kept in the URL.
+
+import { element, showNavigation } from "/common.js";
+import { Look } from "/look.js";
+import { MINUTE, SECOND, address, cameraAddress, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
+
+const PAGE_SIZE = 48;
+const MARGIN_MS = 3 * SECOND; // around an event in its clip
+const EMPTY = {
+  history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
+  events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count() or line_count()."],
+  match: ["No matching events", "Change or clear the filters."],
+  answer: ["No events to show", "No node with stored results answered."],
+};
+
+const byId = (id) => document.getElementById(id);
+const form = byId("filters");
+const fields = form.elements;
+const look = new Look(byId("look"));
+
+let request = 0;
+let applied = {}; // the filters of the displayed list
+let next = null;
+let day = null; // { name, list } of the last event
+const labels = new Set();
+const notes = new Set();
+
+function filters() {
+  const timeOf = (input, extra) => input.value && String(Math.max(0, new Date(input.value).getTime() + extra));
+  return {
+    camera: fields.camera.value, label: fields.label.value.trim(), kind: fields.kind.value,
+    from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
+  };
+}
+
+function restoreFilters() {
+  const given = new URLSearchParams(location.search);
+  if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
+  for (const name of ["camera", "label", "kind"]) fields[name].value = given.get(name) ?? "";
+  for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
+    const ms = Number(given.get(name));
+    if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
+  }
+}
+
+function offerChoices(page) {
+  const chosen = fields.camera.value;
+  const titles = new Map(chosen ? [[chosen, chosen]] : []);
+  for (const { name, title } of page.cameras) titles.set(name, title || name);
+  const sorted = [...titles].sort(([, a], [, b]) => a.localeCompare(b, [], { numeric: true }));
+  fields.camera.replaceChildren(fields.camera.options[0], ...sorted.map(([name, title]) => new Option(title, name)));
+  fields.camera.value = chosen;
+  for (const label of page.labels) labels.add(label);
+  byId("labels").replaceChildren(...[...labels].sort().map((label) => new Option(label)));
+}
+
+function showNotes(added) {
+  for (const note of added) notes.add(note);
+  byId("notes").replaceChildren(...[...notes].map((note) => element("p", "advice", note)));
+}
+
+const crossingOf = (event) => `crossed ${event.output}${event.direction && ` (${event.direction})`}`;
+const durationOf = (event) => duration((event.end_us - event.start_us) / 1000);
+
+function summaryOf(event) {
+  const name = `${event.label || "object"} #${event.track}`;
+  return event.kind === "crossing" ? `${name} ${crossingOf(event)}` : `${name}, ${durationOf(event)}`;
+}
+
+function thumbnail(event, source) {
+  const area = element("span", "thumbnail");
+  area.append(element("span", "quiet", { recorded: "", none: "No video", private: `Video stays on ${event.node}` }[event.video]));
+  if (event.video === "recorded") {
+    const image = Object.assign(element("img"), { alt: "", loading: "lazy", fetchPriority: "low" });
+    image.addEventListener("error", () => {
+      image.remove();
+      area.firstChild.textContent = "No preview";
+    });
+    image.src = cameraAddress(source, `thumbnails/${Math.round(event.best_us / 1000)}.jpg`, { box: event.box?.join(",") });
+    area.append(image);
+  }
+  area.append(element("span", "badge", event.kind === "crossing" ? crossingOf(event) : durationOf(event)));
+  return area;
+}
+
+function card(event, page) {
+  const source = { node: event.node === page.node ? "" : event.node, camera: event.camera, title: event.title };
+  const start = event.start_us / 1000;
+  const time = element("time", "quiet", localTime(start, { timeStyle: "medium" }));
+  time.dateTime = new Date(start).toISOString();
+  const [first, second] = [element("span", "line"), element("span", "line")];
+  first.append(element("b", "", event.label || "object"), time);
+  const namesNode = page.nodes.length > 1 || source.node;
+  second.append(element("span", "quiet", namesNode ? `${nameOf(source)} · ${event.node}` : nameOf(source)));
+  const button = Object.assign(element("button", "event"), { type: "button", title: `${summaryOf(event)}; application ${event.app}` });
+  button.append(thumbnail(event, source), first, second);
+  button.addEventListener("click", () => open(event, source));
+  const item = element("li");
+  item.append(button);
+  return item;
+}
+
+function open(event, source) {
+  const [start, end] = [event.start_us / 1000, event.end_us / 1000];
+  byId("about").textContent = summaryOf(event);
+  byId("timeline").href = address("/past", { node: source.node, camera: source.camera, at: Math.round(start) });
+  byId("event").showModal();
+  if (event.video === "recorded") {
+    look.open(source, start, [start - MARGIN_MS, end + MARGIN_MS]);
+    byId("look").focus();
+  } else if (event.video === "private") {
+    look.refuse(source, start, `The frames of this camera may not leave its node or site. Open the web UI of ${event.node} to see them.`);
+  } else {
+    look.refuse(source, start, "There is no video of this event: it has expired, or the camera has no retention period (keep).");
+  }
+}
+
+function append(page) {
+  for (const event of page.events) {
+    const name = localTime(event.start_us / 1000, { dateStyle: "full" });
+    if (day?.name !== name) {
+      day = { name, list: element("ul") };
+      byId("events").append(element("h2", "", name), day.list);
+    }
+    day.list.append(card(event, page));
+  }
+}
+
+function showEmpty(page) {
+  let lacking = Object.values(applied).some(Boolean) ? "match" : "events";
+  if (!page.nodes.length) lacking = Object.keys(page.absent).length ? "answer" : "history";
+  [byId("empty").firstChild.textContent, byId("empty").lastChild.textContent] = EMPTY[lacking];
+  byId("empty").hidden = day !== null;
+}
+
+// Loads a page. A slow search returns it in parts.
+async function loadPage() {
+  const mine = ++request;
+  byId("events").setAttribute("aria-busy", "true");
+  byId("searching").textContent = "Searching…";
+  try {
+    let page;
+    let wanted = PAGE_SIZE;
+    do {
+      page = await getJson(address("/past/events", { ...applied, before: next, limit: wanted }));
+      if (mine !== request) return;
+      append(page);
+      offerChoices(page);
+      showNotes([...Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`), ...page.notes]);
+      next = page.next;
+      wanted -= page.events.length;
+      if (next) byId("searching").textContent = `Searching before ${localTime(Number.parseInt(next, 10) / 1000)}…`;
+    } while (next && wanted > 0);
+    showEmpty(page);
+  } catch (error) {
+    if (mine !== request) return;
+    showNotes([error.message]);
+  }
+  byId("events").setAttribute("aria-busy", "false");
+  byId("searching").textContent = "";
+  byId("more").hidden = !next;
+}
+
+function search() {
+  applied = filters();
+  history.replaceState(null, "", address("/events", applied));
+  byId("csv").href = address("/past/events.csv", { ...applied, tz: Intl.DateTimeFormat().resolvedOptions().timeZone });
+  form.querySelector("[type=reset]").hidden = !Object.values(applied).some(Boolean);
+  byId("empty").hidden = byId("more").hidden = true;
+  byId("events").replaceChildren();
+  notes.clear();
+  showNotes([]);
+  next = day = null;
+  loadPage();
+}
+
+function searchIfChanged() {
+  if (JSON.stringify(filters()) !== JSON.stringify(applied)) search();
+}
+
+form.addEventListener("change", searchIfChanged);
+fields.label.addEventListener("input", () => (labels.has(fields.label.value) || !fields.label.value) && searchIfChanged());
+form.addEventListener("reset", () => setTimeout(search)); // the fields are cleared after this event
+form.addEventListener("submit", (event) => {
+  event.preventDefault();
+  search();
+});
+byId("more").addEventListener("click", async () => {
+  if (byId("events").getAttribute("aria-busy") === "true") return;
+  const shown = document.querySelectorAll(".event").length;
+  await loadPage();
+  document.querySelectorAll(".event")[shown]?.focus({ preventScroll: true });
+});
+byId("close").addEventListener("click", () => byId("event").close());
+byId("event").addEventListener("close", () => look.close());
+
+restoreFilters();
+search();
+showNavigation();

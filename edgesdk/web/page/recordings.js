@@ -1,0 +1,60 @@
+// Requests, names and times that the events page and the recordings page share.
+// A source is { node, camera, title }; an empty node is this one. Times are UTC milliseconds.
+
+import { readJson } from "/common.js";
+
+export const SECOND = 1000;
+export const MINUTE = 60 * SECOND;
+export const HOUR = 60 * MINUTE;
+
+// Returns path with those parameters that have a value.
+export function address(path, parameters = {}) {
+  const given = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value));
+  return String(given) ? `${path}?${given}` : path;
+}
+
+export function cameraAddress(source, rest, parameters = {}) {
+  return address(`/past/${encodeURIComponent(source.camera)}/${rest}`, { node: source.node, ...parameters });
+}
+
+// Without a timeout: the node limits how long these requests take, and some need minutes.
+export const getJson = (path) => readJson(path, { signal: null });
+
+export const jsonPost = (body) => ({
+  method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal: null,
+});
+
+export const postJson = (path, body, node = "") => readJson(address(path, { node }), jsonPost(body));
+
+export const nameOf = (source) => source.title || source.camera;
+
+const formats = new Map(); // creating one takes far longer than using it
+
+export function localTime(ms, options = { dateStyle: "medium", timeStyle: "medium" }) {
+  const key = JSON.stringify(options);
+  if (!formats.has(key)) formats.set(key, new Intl.DateTimeFormat([], options));
+  return formats.get(key).format(ms);
+}
+
+// Returns the value of a datetime-local input, in the browser's time zone.
+export function inputTime(ms) {
+  return new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, 19);
+}
+
+export function duration(ms) {
+  const seconds = Math.round(ms / SECOND);
+  if (ms < 10 * SECOND) return `${(ms / SECOND).toFixed(1)} s`;
+  if (seconds < 60) return `${seconds} s`;
+  if (seconds < 3600) return `${Math.floor(seconds / 60)} min ${seconds % 60} s`;
+  return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
+}
+
+// Shows text in target, or hides target if there is none.
+export function showText(target, text) {
+  target.hidden = !text;
+  target.textContent = text;
+}
+
+export function save(url, name = "") {
+  Object.assign(document.createElement("a"), { href: url, download: name }).click();
+}
