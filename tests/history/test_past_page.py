@@ -111,3 +111,32 @@ def test_a_query_is_answered_and_only_for_this_page(page: Any) -> None:
     # A form of another site can send text, and no JSON.
     text = {"Content-Type": "text/plain"}
     assert client.post("/past/query", content=json.dumps(sql), headers=text).status_code == 415
+
+
+def test_why_traces_an_object_through_the_operators(page: Any) -> None:
+    client, record = page
+    x1, y1, x2, y2 = record["outputs"]["tracks"]["items"][0]["box"]
+    body = {"camera": "door", "at": record["captured"]["utc_ns"] / 1e6}
+    place = [(x1 + x2) / 640, (y1 + y2) / 640]
+    found = client.post("/past/why", json={**body, "place": place}).json()
+    assert [(one["operator"], one["kept"]) for one in found][-1] == ("track", True)
+    (lost,) = client.post("/past/why", json={**body, "place": [0.5, 0.95]}).json()
+    assert (lost["operator"], lost["kept"]) == ("detect", False)
+
+
+@pytest.mark.parametrize(("offset", "words"), [(60, "format version"), (0, "cannot be read")])
+def test_unreadable_values_leave_the_frame_and_a_message(
+    page: Any, tmp_path_factory: pytest.TempPathFactory, offset: int, words: str
+) -> None:
+    client, record = page
+    files = {f: f.read_bytes() for f in tmp_path_factory.getbasetemp().glob("page*/**/*.sqlite")}
+    at = record["captured"]["utc_ns"] // 1_000_000
+    try:
+        for file, data in files.items():
+            file.write_bytes(data[:offset] + b"\0\0\0\x63" + data[offset + 4 :])
+        assert words in client.get(f"/past/door/{at}.json").json()["note"]
+        assert client.get(f"/past/door/{at}.jpg").status_code == 200
+        assert words in client.post("/past/why", json={"camera": "door", "at": at}).text
+    finally:
+        for file, data in files.items():
+            file.write_bytes(data)

@@ -1,0 +1,98 @@
+"""Every node's web UI lists the cluster's events, and shows the frames that may reach it."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterator
+
+import av
+import pytest
+
+from edgesdk.cluster.discovery import parse_address
+from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.transport import request
+from edgesdk.errors import PeerError
+from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
+
+AT = START // 10**6
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WebNodes]:
+    folder = tmp_path_factory.mktemp("cluster")
+    for camera in ("door", "hall", "safe", "removed"):
+        store_visit(folder / "north" / camera, 0, "person")
+    store_visit(folder / "far" / "yard", 5, "car")
+    with WebNodes(folder) as made:
+        made.start()
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("node", "visible"),
+    [("north", "door hall removed safe"), ("south", "door hall"), ("far", "door")],
+)
+def test_the_owner_sends_frames_only_where_they_may_go(
+    nodes: WebNodes, node: str, visible: str
+) -> None:
+    client, north = nodes.client(node), {"node": "north"}
+    events = client.get("/past/events", params={"label": "person"}).json()["events"]
+    assert len(events) == 4
+    assert sorted(one["camera"] for one in events if one["video"] == "recorded") == visible.split()
+    for camera in (one["camera"] for one in events):
+        statuses = [
+            client.get(f"/past/{camera}/{AT}.jpg", params=north).status_code,
+            client.get(f"/past/{camera}/thumbnails/{AT}.jpg", params=north).status_code,
+            client.post("/past/clips", params=north, json={"camera": camera, "at": AT}).status_code,
+        ]
+        assert statuses == ([200, 200, 200] if camera in visible else [503, 204, 503])
+
+
+def test_a_certificate_gives_no_private_frames_and_no_other_operation(nodes: WebNodes) -> None:
+    operator = Credentials.load(nodes.authority.operator_bundle)
+    address = parse_address(nodes.addresses["north"])
+    for operation, camera, refusal in (
+        ("image", "safe", "stay on their node"),
+        ("export", "hall", "stay on their site"),
+        ("csv", "door", "unknown"),
+    ):
+        body = {"operation": operation, "body": {"camera": camera, "at": AT}}
+        with pytest.raises(PeerError, match=refusal):
+            request(operator, address, "history.view", body)
+
+
+def test_a_peers_clip_downloads_whole_and_in_ranges(nodes: WebNodes) -> None:
+    client, north = nodes.client("south"), {"node": "north"}
+    body = {"camera": "door", "at": AT, "until": AT + 2000}
+    clip = client.post("/past/clips", params=north, json=body).json()
+    path = f"/past/door/clips/{clip['id']}.mp4"
+    whole = client.get(path, params=north).content
+    with av.open(io.BytesIO(whole)) as video:
+        assert len(list(video.decode(video=0))) == 20
+    part = client.get(path, params=north, headers={"Range": "bytes=100-199"})
+    assert (part.status_code, part.content) == (206, whole[100:200])
+    assert part.headers["content-range"] == f"bytes 100-199/{len(whole)}"
+    too_long = client.post("/past/clips", params=north, json={**body, "until": AT + 10**7})
+    assert "edgesdk export" in too_long.text
+    assert client.post("/past/clips", content="{}").status_code == 415
+
+
+@pytest.mark.parametrize("query", ["limit=0", "limit=x", "from=-1", "before=x", "kind=other"])
+def test_an_invalid_filter_is_refused(nodes: WebNodes, query: str) -> None:
+    assert nodes.client("south").get(f"/past/events?{query}").status_code == 400
+
+
+def test_pages_merge_the_nodes_and_name_one_that_is_off(nodes: WebNodes) -> None:
+    client = nodes.client("south")
+    first = client.get("/past/events?limit=2").json()
+    rest = client.get("/past/events", params={"before": first["next"]}).json()
+    cameras = [one["camera"] for one in first["events"] + rest["events"]]
+    assert (cameras, rest["next"]) == (["yard", "safe", "removed", "hall", "door"], None)
+
+    nodes.running["far"].close()
+    assert list(client.get("/past/events").json()["absent"]) == ["far"]
+    text = client.get("/past/events.csv?camera=door").content.decode("utf-8-sig")
+    row, warning = csv.DictReader(io.StringIO(text))
+    assert (row["title"], row["class"], row["duration_s"]) == (f"'{TITLE}", "person", "1.8")
+    assert warning["start"].startswith("Incomplete: node far is missing")

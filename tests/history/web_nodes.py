@@ -1,0 +1,70 @@
+"""A cluster on loopback whose nodes have web UIs, and a history that was recorded a day ago."""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+
+from edgesdk import start_node
+from edgesdk.cluster.pki_authority import Authority
+from edgesdk.config import parse_config
+from tests.history.scenes import record, store_tracks
+from tests.history.stored import DAY, HOUR, SECOND
+from tests.waiting import PATIENCE, wait_for
+
+START = (time.time_ns() - DAY) // HOUR * HOUR + HOUR // 2
+TITLE = "=Front <b>door</b>"
+_NORTH = f"""history.path = "north"
+    cameras.door = {{ uri = "synthetic:", title = "{TITLE}" }}
+    cameras.hall = {{ uri = "synthetic:", frames = "site" }}
+    cameras.safe = {{ uri = "synthetic:", frames = "node" }}"""
+
+
+def store_visit(camera: Path, second: int, label: str, codec: str = "libx264") -> None:
+    """Stores a track of two seconds with its video."""
+    start_ns = START + second * SECOND
+    record(camera, start_ns, 2, codec)
+    store_tracks(camera, [(start_ns + n * 2 * 10**8, {second + 1: label}) for n in range(10)])
+
+
+def _free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+class WebNodes(ExitStack):
+    """north has the cameras; south, at the same site, has no history; far is at another site."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        self.folder, self.authority = folder, Authority.create(folder / "site")
+        self.addresses = {name: _free_address() for name in ("north", "south", "far")}
+        self.urls = {name: f"http://{_free_address()}" for name in self.addresses}
+        self.running: dict[str, ExitStack] = {}
+
+    def start(self) -> None:
+        for name, more in (("north", _NORTH), ("south", ""), ("far", 'history.path = "far"')):
+            self.authority.add(name)
+            text = f"""node = {{ name = "{name}", state = "{name}-state" }}
+                web.listen = "{self.urls[name].removeprefix("http://")}"
+                {more}
+                [cluster]
+                bundle = "site/{name}.bundle"
+                listen = "{self.addresses[name]}"
+                seeds = {[self.addresses[other] for other in self.running]}
+                site = "{"annex" if name == "far" else "main"}"
+                discovery = false"""
+            self.running[name] = self.enter_context(ExitStack())
+            self.running[name].enter_context(start_node(parse_config(text, directory=self.folder)))
+        for name in self.running:
+            wait_for(lambda name=name: self._nodes(name) == ["far", "north"], every=0.1)
+
+    def client(self, name: str) -> httpx.Client:
+        return self.enter_context(httpx.Client(base_url=self.urls[name], timeout=PATIENCE))
+
+    def _nodes(self, name: str) -> list[str]:
+        return httpx.get(f"{self.urls[name]}/past/events?to=0", timeout=PATIENCE).json()["nodes"]
