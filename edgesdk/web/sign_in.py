@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Collection
 from typing import Any
 from urllib.parse import urlsplit
@@ -111,9 +112,13 @@ async def _read(request: Request, kind: type[Any]) -> Any:
 
 async def read_body(request: Request, most: int) -> bytes:
     """Returns the body. Raises PortalError once it exceeds *most* bytes."""
-    data = bytearray()
+    too_large = PortalError(f"the request is larger than {most >> 10} KB", status=413)
+    declared = request.headers.get("content-length", "")
+    if declared.isdecimal() and int(declared) > most:
+        raise too_large
+    data = io.BytesIO()  # its getvalue() makes no copy
     async for chunk in request.stream():
-        data += chunk
-        if len(data) > most:
-            raise PortalError(f"the request is larger than {most >> 10} KB", status=413)
-    return bytes(data)
+        if data.tell() + len(chunk) > most:
+            raise too_large
+        data.write(chunk)
+    return data.getvalue()
