@@ -1,16 +1,18 @@
-"""Lists a camera's streams with three ONVIF SOAP requests.
+"""Lists a device's streams through ONVIF's device service and its Media2 or Media service.
 
-A full ONVIF library (zeep with about a hundred schema files) would be larger than this package, and
-these requests have not changed since ONVIF 2.0 (2010).
+A full ONVIF library (zeep with about a hundred schema files) would be larger than this package.
 """
 
 from __future__ import annotations
 
 import base64
+import copy
 import datetime
 import hashlib
 import os
 import time
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import unquote
 from xml.etree import ElementTree
@@ -21,16 +23,30 @@ import httpx
 from edgesdk.capture.login import CameraLogin
 from edgesdk.redaction import split_url
 
-__all__ = ["OnvifCamera", "OnvifStream", "ask_onvif", "read_xml"]
+__all__ = ["OnvifCamera", "OnvifStream", "ask_onvif", "ask_onvif_service", "read_xml"]
 
 # Common ONVIF ports. The last two are used by Tapo and by unbranded cameras.
 PORTS = (80, 8000, 8080, 2020, 8899)
 ANSWER_BYTES_MAX = 1 << 20
 _ANSWER_S = 5.0
+_MAX_PROFILES = 512
+_ENCODER_FIELDS = ("Encoding", "Width", "Height")
 _DEVICE = "http://www.onvif.org/ver10/device/wsdl"
 _MEDIA = "http://www.onvif.org/ver10/media/wsdl"
+_MEDIA2 = "http://www.onvif.org/ver20/media/wsdl"
 _SCHEMA = "http://www.onvif.org/ver10/schema"
 _SECURITY = "http://docs.oasis-open.org/wss/2004/01/oasis-200401-wss"
+
+
+# OverflowError: the device's clock is at the end of time.
+_FAILURES = (
+    httpx.HTTPError,
+    httpx.InvalidURL,
+    ElementTree.ParseError,
+    OSError,
+    ValueError,
+    OverflowError,
+)
 
 
 class _Refused(httpx.HTTPError):
@@ -39,13 +55,18 @@ class _Refused(httpx.HTTPError):
 
 @dataclass(frozen=True, slots=True)
 class OnvifStream:
-    """Describes a stream that the camera offers; *uri* has no credentials."""
+    """Describes a stream that the camera offers; *uri* has no credentials.
+
+    channel: the token of its video source, which tells a recorder's inputs or a camera's lenses
+    apart; empty for the first source.
+    """
 
     name: str
     uri: str
     codec: str
     width: int
     height: int
+    channel: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,51 +90,108 @@ def ask_onvif(
     parts = split_url(url)
     host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
     user, password = unquote(parts.username or ""), unquote(parts.password or "")
+    services = [f"http://{host}:{port}/onvif/device_service" for port in ports]
+    return ask_onvif_service(services, user, password, timeout=timeout)
+
+
+def ask_onvif_service(
+    urls: Iterable[str], user: str, password: str, *, timeout: float = 2.0
+) -> OnvifCamera | None:
+    """Like :func:`ask_onvif`, for the first of the device service's *urls* that answers."""
     with httpx.Client(trust_env=False, timeout=timeout, verify=False) as client:  # noqa: S501
-        for port in ports:
-            service = _Service(client, f"http://{host}:{port}/onvif/device_service", user, password)
+        for url in urls:
+            device = _Service(client, url, user, password)
             try:
-                service.learn_time()
-            except (httpx.HTTPError, httpx.InvalidURL, ElementTree.ParseError, OSError):
+                device.learn_time()
+            except _FAILURES:
                 continue
-            return _look(service)
+            return _look(device)
     return None
 
 
-def _look(service: _Service) -> OnvifCamera:
+def _look(device: _Service) -> OnvifCamera:
     make = model = ""
     try:
-        about = service.ask(_DEVICE, "GetDeviceInformation")
+        about = device.ask(_DEVICE, "GetDeviceInformation")
         make, model = _text(about, "Manufacturer"), _text(about, "Model")
-        can = service.ask(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
-        # Keep the queried host: behind NAT, the camera reports an unreachable address.
-        media = service.at(_text(can, "XAddr"))
-        return OnvifCamera(make, model, tuple(_streams(media)))
-    except (
-        httpx.HTTPError,
-        httpx.InvalidURL,
-        ElementTree.ParseError,
-        OSError,
-        ValueError,
-        OverflowError,  # its clock is at the end of time
-    ) as error:
+        return OnvifCamera(make, model, tuple(_device_streams(device)))
+    except _FAILURES as error:
         return OnvifCamera(make, model, (), str(error) or type(error).__name__)
 
 
-def _streams(media: _Service) -> list[OnvifStream]:
+def _device_streams(device: _Service) -> list[OnvifStream]:
+    """Prefers Media2, because Media cannot describe H.265. Raises the first failure if no service
+    names a stream."""
+    failures: list[Exception] = []
+    for namespace, address in _media_services(device):
+        for media in device.candidates(address):
+            try:
+                return _streams(media, namespace)
+            except _FAILURES as error:  # noqa: PERF203
+                failures.append(error)
+                if isinstance(error, _Refused):
+                    break  # further attempts could lock the account
+    raise failures[0] if failures else ValueError("the device has no media service")
+
+
+def _media_services(device: _Service) -> list[tuple[str, str]]:
+    """Returns the namespace and the advertised address of each media service."""
+    with suppress(*_FAILURES):  # devices before ONVIF 2.0 know only GetCapabilities
+        listed = device.ask(_DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>")
+        found = {_text(one, "Namespace"): _text(one, "XAddr") for one in _all(listed, "Service")}
+        if services := [(space, found[space]) for space in (_MEDIA2, _MEDIA) if space in found]:
+            return services
+    offered = device.ask(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
+    return [(_MEDIA, _text(media, "XAddr")) for media in _all(offered, "Media")[:1]]
+
+
+def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
+    """Returns the streams of the usable profiles. Raises one of ``_FAILURES`` if there is none."""
+    is_media2 = namespace == _MEDIA2
+    # Without a Type, Media2 leaves the configurations out.
+    answer = media.ask(namespace, "GetProfiles", "<Type>All</Type>" if is_media2 else "")
+    profiles = _all(answer, "Profiles")[:_MAX_PROFILES]
+    sources = _all(answer, "VideoSource" if is_media2 else "VideoSourceConfiguration")
+    first_source = _text(sources[0], "SourceToken") if sources else ""
     found = []
-    for profile in media.ask(_MEDIA, "GetProfiles").iter(f"{{{_MEDIA}}}Profiles"):
+    failure: Exception = ValueError("no profile has a video encoder; add one in its settings")
+    for profile in profiles:
+        encoder = _all(profile, "VideoEncoder" if is_media2 else "VideoEncoderConfiguration")
+        source = _all(profile, "VideoSource" if is_media2 else "VideoSourceConfiguration")
+        # Media leaves an H.265 encoder out of a profile that does stream.
+        if not encoder and (
+            is_media2 or (not source and _all(profile, "AudioSourceConfiguration"))
+        ):
+            continue
+        try:
+            uri = _stream_uri(media, namespace, profile.get("token", ""))
+        except httpx.TransportError:
+            raise
+        except _FAILURES as error:
+            failure = error
+            continue
+        codec, *size = (_text(encoder[0], name) if encoder else "" for name in _ENCODER_FIELDS)
+        width, height = (int(text) if text.isdecimal() else 0 for text in size)
+        token = _text(source[0], "SourceToken") if source else ""
+        channel = "" if token == first_source else token
+        found.append(OnvifStream(_text(profile, "Name"), uri, codec, width, height, channel))
+    if not found:
+        raise failure
+    return found
+
+
+def _stream_uri(media: _Service, namespace: str, token: str) -> str:
+    setup = "<Protocol>RTSP</Protocol>"
+    if namespace == _MEDIA:
         setup = (
             f'<StreamSetup><Stream xmlns="{_SCHEMA}">RTP-Unicast</Stream>'
-            f'<Transport xmlns="{_SCHEMA}"><Protocol>RTSP</Protocol></Transport></StreamSetup>'
-            f"<ProfileToken>{escape(profile.get('token', ''))}</ProfileToken>"
+            f'<Transport xmlns="{_SCHEMA}">{setup}</Transport></StreamSetup>'
         )
-        uri = _text(media.ask(_MEDIA, "GetStreamUri", setup), "Uri")
-        size = [_text(profile, name) for name in ("Width", "Height")]
-        width, height = (int(text) if text.isdecimal() else 0 for text in size)
-        codec = _text(profile, "Encoding")
-        found.append(OnvifStream(_text(profile, "Name"), _bare(uri), codec, width, height))
-    return found
+    profile = f"<ProfileToken>{escape(token)}</ProfileToken>"
+    uri = _text(media.ask(namespace, "GetStreamUri", setup + profile), "Uri")
+    if not uri:
+        raise ValueError("the device reports no stream URL")
+    return _bare(uri)
 
 
 def _bare(uri: str) -> str:
@@ -129,12 +207,20 @@ class _Service:
         self._user, self._password = user, password
         self._ahead = datetime.timedelta()
 
-    def at(self, url: str) -> _Service:
-        """Returns the service at the path of *url*, on the host and port that answered."""
-        there = httpx.URL(self._url).copy_with(raw_path=httpx.URL(url).raw_path)
-        other = _Service(self._client, str(there), self._user, self._password)
-        other._ahead = self._ahead
-        return other
+    def candidates(self, advertised: str) -> list[_Service]:
+        """Returns where another service of this device may be, the likeliest first.
+
+        The host is always the one that answered: behind NAT, a device advertises an unreachable
+        address, and its port may differ too.
+        """
+        own, named = httpx.URL(self._url), httpx.URL(advertised)
+        urls = [own.copy_with(raw_path=named.raw_path)]
+        if named.scheme in ("http", "https"):
+            urls.insert(0 if named.host == own.host else 1, named.copy_with(host=own.host))
+        found = [copy.copy(self) for _ in dict.fromkeys(urls)]
+        for service, url in zip(found, dict.fromkeys(urls), strict=True):
+            service._url = str(url)
+        return found
 
     def learn_time(self) -> None:
         """Reads the camera's clock: it accepts only logins with its own time."""
@@ -208,9 +294,11 @@ def read_xml(data: bytes) -> ElementTree.Element:
         raise ElementTree.ParseError(str(error)) from None
 
 
+def _all(element: ElementTree.Element, name: str) -> list[ElementTree.Element]:
+    """Returns the elements of this local name, whatever their namespace."""
+    return [found for found in element.iter() if found.tag.rpartition("}")[2] == name]
+
+
 def _text(element: ElementTree.Element, name: str) -> str:
-    """Returns the text of the first element of this local name, whatever its namespace."""
-    for found in element.iter():
-        if found.tag.rpartition("}")[2] == name:
-            return (found.text or "").strip()
-    return ""
+    """Returns the text of the first element of this local name; empty if there is none."""
+    return next(((found.text or "").strip() for found in _all(element, name)), "")

@@ -1,4 +1,4 @@
-"""A stand-in for an ONVIF camera: a thread that answers the questions of edgesdk as cameras do."""
+"""A mock ONVIF device, after the Core, Media and Media2 specifications (github.com/onvif/specs)."""
 
 from __future__ import annotations
 
@@ -6,78 +6,134 @@ import base64
 import datetime
 import hashlib
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
+from typing import NamedTuple
 
+MEDIA = "http://www.onvif.org/ver10/media/wsdl"
+MEDIA2 = "http://www.onvif.org/ver20/media/wsdl"
 _DEVICE = "http://www.onvif.org/ver10/device/wsdl"
-_MEDIA = "http://www.onvif.org/ver10/media/wsdl"
-_ANSWERS = {
-    "GetSystemDateAndTime": """<tds:GetSystemDateAndTimeResponse xmlns:tds="{device}">
-      <tds:SystemDateAndTime><tt:UTCDateTime><tt:Time><tt:Hour>3</tt:Hour><tt:Minute>4</tt:Minute>
-      <tt:Second>5</tt:Second></tt:Time><tt:Date><tt:Year>2011</tt:Year><tt:Month>1</tt:Month>
-      <tt:Day>2</tt:Day></tt:Date></tt:UTCDateTime></tds:SystemDateAndTime>
-      </tds:GetSystemDateAndTimeResponse>""",
-    "GetDeviceInformation": """<tds:GetDeviceInformationResponse xmlns:tds="{device}">
-      <tds:Manufacturer>Hikvision</tds:Manufacturer><tds:Model>DS-2CD</tds:Model>
-      </tds:GetDeviceInformationResponse>""",
-    "GetCapabilities": """<tds:GetCapabilitiesResponse xmlns:tds="{device}"><tds:Capabilities>
-      <tt:Media><tt:XAddr>http://192.168.1.64/onvif/Media</tt:XAddr></tt:Media>
-      </tds:Capabilities></tds:GetCapabilitiesResponse>""",
-    "GetProfiles": """<trt:GetProfilesResponse xmlns:trt="{media}"><trt:Profiles token="main">
-      <tt:Name>mainStream</tt:Name><tt:VideoEncoderConfiguration><tt:Encoding>H264</tt:Encoding>
-      <tt:Resolution><tt:Width>1920</tt:Width><tt:Height>1080</tt:Height></tt:Resolution>
-      </tt:VideoEncoderConfiguration></trt:Profiles></trt:GetProfilesResponse>""",
-    "GetStreamUri": """<trt:GetStreamUriResponse xmlns:trt="{media}"><trt:MediaUri>
-      <tt:Uri>{stream}</tt:Uri></trt:MediaUri></trt:GetStreamUriResponse>""",
-}
+_OPEN = ("GetSystemDateAndTime", "GetServices", "GetCapabilities")  # access class PRE_AUTH
+
+
+class Profile(NamedTuple):
+    """A media profile. Without a *codec*, it has no encoder."""
+
+    name: str
+    uri: str = ""
+    codec: str = "H264"
+    width: int = 1920
+    source: str = "lens1"
+
+
+def _tags(prefix: str, **values: object) -> str:
+    return "".join(f"<{prefix}:{key}>{value}</{prefix}:{key}>" for key, value in values.items())
+
+
+def _fault(code: str) -> tuple[int, str]:
+    return 400, _tags("s", Fault=_tags("s", Subcode=f"ter:{code}", Reason=_tags("s", Text=code)))
+
+
+def _profile(profile: Profile, namespace: str, request: str) -> str:
+    source = _tags("tt", SourceToken=profile.source)
+    size = _tags("tt", Width=profile.width, Height=profile.width * 9 // 16)
+    video = _tags("tt", Encoding=profile.codec, Resolution=size)
+    if namespace == MEDIA2:
+        parts = _tags("m", VideoSource=source) + _tags("m", VideoEncoder=video) * bool(
+            profile.codec
+        )
+        parts = _tags("m", Name=profile.name, Configurations=parts * (">All<" in request))
+    else:  # its schema has no word for H.265
+        parts = _tags("tt", Name=profile.name, VideoSourceConfiguration=source)
+        parts += _tags("tt", VideoEncoderConfiguration=video) * (profile.codec == "H264")
+        parts += _tags("tt", AudioEncoderConfiguration=_tags("tt", Encoding="G711"))
+    return f'<m:Profiles token="{profile.name}">{parts}</m:Profiles>'
 
 
 @contextmanager
-def onvif_camera(user: str, password: str, stream: str, *, strict: bool = False) -> Iterator[int]:
-    """Serve the device and media services on a port of loopback, which it yields.
+def onvif_camera(
+    user: str,
+    password: str,
+    stream: str | Sequence[Profile],
+    *,
+    strict: bool = False,
+    services: Sequence[str] = (),
+    media_apart: bool = False,
+    host: str = "127.0.0.1",
+) -> Iterator[int]:
+    """Serves the device service on a free port of *host*, which it yields.
 
     Its clock is at 2 January 2011, and a login must be of that time. strict: its clock is right,
-    and who asks for the time must log in, too.
+    and every request needs a login. services: what GetServices lists; without any, it knows only
+    GetCapabilities and Media. media_apart: the media services have a port of their own.
     """
-    day = (
-        f"{datetime.datetime.now(datetime.timezone.utc):%Y-%m-}" if strict else "2011-01-02T03:04:"
-    )
+    profiles = [Profile("mainStream", stream)] if isinstance(stream, str) else stream
+    today = f"{datetime.datetime.now(datetime.timezone.utc):%Y-%m-}"
+    day = today if strict else "2011-01-02T03:0"
 
-    def is_right(asked: str) -> bool:
-        found = {
-            name: match[1]
-            for name in ("Username", "Password", "Nonce", "Created")
-            if (match := re.search(f"<{name}(?: [^>]*)?>([^<]*)<", asked))
-        }
+    def is_right(request: str) -> bool:
+        found = dict(re.findall("<(Username|Password|Nonce|Created)(?: [^>]*)?>([^<]*)<", request))
         if found.get("Username") != user or not found["Created"].startswith(day):
             return False
         secret = base64.b64decode(found["Nonce"]) + (found["Created"] + password).encode()
         return base64.b64encode(hashlib.sha1(secret).digest()).decode() == found["Password"]
+
+    def device_answer(question: str) -> str | None:
+        # Behind NAT, a device advertises a host that its clients cannot reach.
+        media = f"http://camera.invalid:{ports[-1]}/onvif/Media"
+        clock = _tags(
+            "tt",
+            Time=_tags("tt", Hour=3, Minute=4, Second=5),
+            Date=_tags("tt", Year=2011, Month=1, Day=2),
+        )
+        listed = (_tags("m", Service=_tags("m", Namespace=one, XAddr=media)) for one in services)
+        return {
+            "GetSystemDateAndTime": _tags("tt", UTCDateTime=clock),
+            "GetDeviceInformation": _tags("m", Manufacturer="Hikvision", Model="DS-2CD"),
+            "GetServices": "".join(listed),
+            "GetCapabilities": _tags("tt", Media=_tags("tt", XAddr=media)),
+        }.get(question)
+
+    def answer(question: str, namespace: str, request: str, port: int) -> tuple[int, str]:
+        if (strict or question not in _OPEN) and not is_right(request):
+            return _fault("NotAuthorized")
+        if namespace == _DEVICE:
+            found = device_answer(question)
+            return (200, found) if found else _fault("ActionNotSupported")
+        if port != ports[-1] or namespace not in (services or [MEDIA]):
+            return _fault("ActionNotSupported")
+        if question == "GetProfiles":
+            return 200, "".join(_profile(one, namespace, request) for one in profiles)
+        asked = next(one for one in profiles if f">{one.name}<" in request)
+        return (
+            (200, _tags("m", Uri=asked.uri)) if asked.codec else _fault("IncompleteConfiguration")
+        )
 
     class Service(BaseHTTPRequestHandler):
         def log_message(self, *_: object) -> None:
             pass
 
         def do_POST(self) -> None:
-            asked = self.rfile.read(int(self.headers["Content-Length"])).decode()
-            question = next(name for name in _ANSWERS if f"<{name} " in asked)
-            code, body = 200, _ANSWERS[question]
-            if (strict or question != "GetSystemDateAndTime") and not is_right(asked):
-                code, body = 400, "<s:Fault><s:Subcode>ter:NotAuthorized</s:Subcode></s:Fault>"
-            body = body.format(device=_DEVICE, media=_MEDIA, stream=stream)
-            answer = (
+            request = self.rfile.read(int(self.headers["Content-Length"])).decode()
+            ((question, namespace),) = re.findall(r'<s:Body><(\w+) xmlns="([^"]+)"', request)
+            code, body = answer(question, namespace, request, self.server.server_address[1])
+            envelope = (
                 '<s:Envelope xmlns:s="http://www.w3.org/2003/05/soap-envelope" '
-                f'xmlns:tt="http://www.onvif.org/ver10/schema"><s:Body>{body}</s:Body></s:Envelope>'
+                'xmlns:tt="http://www.onvif.org/ver10/schema" '
+                f'xmlns:m="{namespace}"><s:Body>{body}</s:Body></s:Envelope>'
             ).encode()
             self.send_response(code)
-            self.send_header("Content-Length", str(len(answer)))
+            self.send_header("Content-Length", str(len(envelope)))
             self.end_headers()
-            self.wfile.write(answer)
+            self.wfile.write(envelope)
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Service)
-    Thread(target=server.serve_forever, daemon=True).start()
-    yield server.server_address[1]
-    server.shutdown()
-    server.server_close()
+    with ExitStack() as stack:
+        ports = []
+        for _ in range(1 + media_apart):
+            server = stack.enter_context(ThreadingHTTPServer((host, 0), Service))
+            Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+            stack.callback(server.shutdown)
+            ports.append(server.server_address[1])
+        yield ports[0]

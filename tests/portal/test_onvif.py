@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import Thread
 
 import pytest
 
+from edgesdk.capture.onvif import ask_onvif
 from edgesdk.errors import PortalError
 from edgesdk.portal import onvif
 from edgesdk.portal.camera_list import read_camera_list
-from tests.capture.onvif_camera import onvif_camera
+from tests.capture.onvif_camera import MEDIA, MEDIA2, Profile, onvif_camera
+from tests.cluster.namespaces import needs_namespaces
 
 MATCH = """<e:Envelope xmlns:e="http://www.w3.org/2003/05/soap-envelope"
  xmlns:d="http://schemas.xmlsoap.org/ws/2005/04/discovery"><e:Body><d:ProbeMatches><d:ProbeMatch>
@@ -79,3 +84,84 @@ def test_a_silent_network_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(onvif, "_GROUP", group)
         with pytest.raises(PortalError, match="no ONVIF camera"):
             onvif.onvif_list("", "", seconds=0.1)
+
+
+RECORDER = [
+    Profile("spare", codec=""),
+    Profile("sub", "rtsp://0.0.0.0:8554/1/sub", width=640),
+    Profile("main", "rtsp://0.0.0.0:8554/1/main", "H265", 3840),
+    Profile("second", "rtsp://0.0.0.0:8554/2/main", source="lens2"),
+]
+
+
+@pytest.mark.parametrize("media_apart", [False, True])
+@pytest.mark.parametrize("services", [[], [MEDIA], [MEDIA2], [MEDIA, MEDIA2]])
+def test_every_usable_profile_is_found(services, media_apart):
+    with onvif_camera("me", "pw", RECORDER, services=services, media_apart=media_apart) as port:
+        camera = ask_onvif("rtsp://me:pw@127.0.0.1/", ports=(port,), timeout=60)
+    main = ("H265", 3840) if MEDIA2 in services else ("", 0)
+    found = [(stream.codec, stream.width, stream.channel) for stream in camera.streams]
+    assert found == [("H264", 640, ""), (*main, ""), ("H264", 1920, "lens2")]
+
+
+def test_each_channel_becomes_a_camera_with_its_largest_stream(monkeypatch):
+    with onvif_camera("me", "pw", RECORDER, services=[MEDIA2]) as port:
+        service = f"http://127.0.0.1:{port}/onvif/device_service"
+        monkeypatch.setattr(onvif, "_discover", lambda seconds: [[service]])
+        rows = json.loads(onvif.onvif_list("me", "pw"))
+    assert [(row["key"], row["name"][-9:], row["url"]) for row in rows] == [
+        (f"127.0.0.1:{port}", "channel 1", "rtsp://me:pw@127.0.0.1:8554/1/main"),
+        (f"127.0.0.1:{port}/lens2", "channel 2", "rtsp://me:pw@127.0.0.1:8554/2/main"),
+    ]
+
+
+def test_all_advertised_ports_are_tried_on_the_sender_only():
+    addresses = "https://10.0.0.5/d http://[fe80::1]:81/d ftp://x/ http://10.0.0.5:8000/onvif/d"
+    answer = f'<XAddrs xmlns="discovery">{addresses}</XAddrs>'.encode()
+    assert onvif._services(answer, "10.0.0.5") == [
+        "http://10.0.0.5:8000/onvif/d",
+        "http://10.0.0.5:81/d",
+        "https://10.0.0.5:443/d",
+    ]
+
+
+# In a network namespace of its own: one device behind each of two interfaces, neither of which has
+# the default route, and a third device that is in both networks.
+TWO_NETWORKS = """
+import socket, subprocess, threading
+from edgesdk.portal.onvif import find_cameras
+
+def device(own, addresses):
+    channel = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    channel.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    channel.setsockopt(socket.IPPROTO_IP, 49, 0)  # IP_MULTICAST_ALL: only the joined interface
+    channel.bind(("", 3702))
+    member = socket.inet_aton("239.255.255.250") + socket.inet_aton(own)
+    channel.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
+    out = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    out.bind((own, 0))
+    urls = " ".join(f"http://{address}/onvif/device_service" for address in addresses)
+    match = f"<a xmlns='d'><Address>urn:uuid:same</Address><XAddrs>{urls}</XAddrs></a>".encode()
+
+    def serve():
+        while True:
+            out.sendto(match, channel.recvfrom(65535)[1])
+
+    threading.Thread(target=serve, daemon=True).start()
+
+subprocess.run("ip link set lo up".split(), check=True)
+for n in (1, 2):
+    for line in (f"link add a{n} type veth peer name b{n}", f"link set a{n} up",
+                 f"link set b{n} up", *(f"addr add 10.{n}.0.{k}/24 dev a{n}" for k in (1, 2))):
+        subprocess.run(["ip", *line.split()], check=True)
+    device(f"10.{n}.0.1", [f"10.{n}.0.1"])
+    device(f"10.{n}.0.2", ["10.1.0.2", "10.2.0.2"])
+print(*find_cameras(1.5))
+"""
+
+
+@needs_namespaces
+def test_devices_behind_every_interface_are_found_once():
+    command = ["unshare", "--net", sys.executable, "-c", TWO_NETWORKS]
+    found = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+    assert found == [f"http://{host}:80/" for host in ("10.1.0.1", "10.1.0.2", "10.2.0.1")]
