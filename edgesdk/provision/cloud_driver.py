@@ -1,0 +1,123 @@
+"""Opens libcloud's compute drivers, and refuses those that cannot launch a node."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+from edgesdk.errors import ProviderError
+
+T = TypeVar("T")
+
+_USE_KUBERNETES = "use the cloud's managed Kubernetes with --provider kubernetes"
+_EXPIRED = ("ExpiredToken", "RequestExpired")
+_VARIABLES = (
+    ("EDGESDK_CLOUD_KEY", "EDGESDK_CLOUD_SECRET", "EDGESDK_CLOUD_TOKEN"),
+    ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"),
+)
+
+
+def call(what: str, function: Callable[[], T]) -> T:
+    """Calls a driver, which raises whatever its API and the network give it, as ProviderError."""
+    try:
+        return function()
+    except Exception as error:
+        is_expired = any(code in str(error) for code in _EXPIRED)
+        remedy = "; restart the manager with new credentials" if is_expired else ""
+        raise ProviderError(f"cloud: {what}: {error}{remedy}") from error
+
+
+def driver_from_environment(name: str, region: str | None) -> Any:
+    """Opens the driver with the ``EDGESDK_CLOUD_*`` credentials. Raises ProviderError.
+
+    EC2 falls back to AWS's own variables, and honours ``AWS_ENDPOINT_URL``.
+    """
+    is_ec2 = name.lower() == "ec2"
+    variables = _VARIABLES[is_ec2 and not os.environ.get(_VARIABLES[0][0])]
+    key, secret, token = (os.environ.get(variable, "") for variable in variables)
+    endpoint = os.environ.get("AWS_ENDPOINT_URL_EC2") or os.environ.get("AWS_ENDPOINT_URL", "")
+    return open_driver(name, key, secret, region, token=token, endpoint=endpoint if is_ec2 else "")
+
+
+def open_driver(
+    name: str, key: str, secret: str, region: str | None, *, token: str = "", endpoint: str = ""
+) -> Any:
+    """Opens libcloud's compute driver of this name. Raises ProviderError.
+
+    token: the session token of temporary EC2 credentials.
+    endpoint: the API's URL, if it is not the region's public one.
+    """
+    kind = usable_driver(name)
+    if not key:
+        raise ProviderError("cloud: set EDGESDK_CLOUD_KEY (and _SECRET) to the cloud credentials")
+
+    def opened() -> Any:
+        options: dict[str, Any] = {} if region is None else {"region": region}
+        if name.lower() == "ec2":
+            # For its oldest regions, libcloud defaults to the deprecated version 2.
+            options |= {"token": token or None, "signature_version": "4"}
+        if endpoint:
+            url = urlsplit(endpoint)
+            if url.scheme not in ("http", "https") or not url.hostname:
+                raise ValueError(f"the endpoint {endpoint!r} is not an http(s):// URL")
+            options |= {"host": url.hostname, "port": url.port, "secure": url.scheme == "https"}
+        return kind(key, secret, **options) if secret else kind(key, **options)
+
+    return call(f"driver {name}", opened)
+
+
+def usable_driver(name: str) -> Any:
+    """Returns the driver's class. Raises ProviderError if it could not launch a node."""
+    try:
+        from libcloud.compute.providers import get_driver
+    except ModuleNotFoundError:
+        raise ProviderError(
+            "cloud: apache-libcloud is missing: pip install apache-libcloud"
+        ) from None
+    try:
+        kind = get_driver(name.lower())
+    except (AttributeError, ImportError) as error:
+        raise ProviderError(
+            f"cloud: driver {name}: {error}; use ec2, or {_USE_KUBERNETES}"
+        ) from None
+    user_data_argument(kind)
+    needed = [
+        *_required(kind.__init__)[3:],  # after self, the key and the secret
+        *(p for p in _required(kind.create_node)[1:] if p not in ("name", "size", "image")),
+    ]
+    if needed:
+        raise ProviderError(
+            f"cloud: driver {name} needs {', '.join(needed)}, which edgesdk cannot supply; "
+            f"{_USE_KUBERNETES}"
+        )
+    return kind
+
+
+def user_data_argument(driver: Any) -> str | None:
+    """Returns the name of *driver*'s argument for a new machine's user data; None for libcloud's
+    dummy driver, whose machines run nothing. Raises ProviderError if it accepts none: the machine
+    could not become a node."""
+    parameters = _parameters(driver.create_node)
+    for name in ("ex_userdata", "ex_user_data"):
+        if name in parameters:
+            return name
+    if any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
+        return "ex_userdata"
+    if driver.type == "dummy":
+        return None
+    raise ProviderError(
+        f"cloud: driver {driver.name} accepts no user data, which edgesdk needs to set up a node; "
+        f"{_USE_KUBERNETES}"
+    )
+
+
+def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    return inspect.signature(function).parameters
+
+
+def _required(function: Callable[..., Any]) -> list[str]:
+    named = (p for p in _parameters(function).values() if p.kind is p.POSITIONAL_OR_KEYWORD)
+    return [p.name for p in named if p.default is p.empty]
