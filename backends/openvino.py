@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import queue
 import re
 import sys
@@ -49,6 +50,7 @@ from edgesdk.inference.backend import (
     Ticket,
 )
 from edgesdk.inference.discovery import declared_devices
+from edgesdk.inference.host import cores
 from edgesdk.inference.model_file import ModelFile, check_outputs, check_size
 from edgesdk.inference.session import CheckedSession
 
@@ -199,8 +201,9 @@ class OpenVino(CompilerBackend["Compiled"]):
         if device == "CPU":
             if options.parallel > 1:
                 config = {"PERFORMANCE_HINT": "THROUGHPUT", "NUM_STREAMS": options.parallel}
-            if options.threads:
-                config["INFERENCE_NUM_THREADS"] = options.threads
+            # Its own default avoids hyper-threads and slow cores, but ignores a cgroup's quota.
+            if options.threads or cores() < len(os.sched_getaffinity(0)):
+                config["INFERENCE_NUM_THREADS"] = options.threads or cores()
         if options.precision == "exact":
             config |= self._float32(device)
         return config

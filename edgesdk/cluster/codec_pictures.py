@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import importlib
 import math
-import os
 import re
 import struct
 import sys
@@ -28,6 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.errors import WireError
+from edgesdk.inference.host import cores
 
 TOKEN_BYTES = 16
 MAX_HEADER_BYTES = 8 << 10
@@ -51,7 +51,7 @@ _POOL_BYTES = 3 << 20
 _buffers: list[NDArray[np.uint8]] = []
 _buffers_lock = threading.Lock()
 
-_HELPERS = max(1, min(3, len(os.sched_getaffinity(0)) - 1))
+_HELPERS = max(1, min(3, cores() - 1))
 
 _Item = TypeVar("_Item")
 _Done = TypeVar("_Done")

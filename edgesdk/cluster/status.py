@@ -6,7 +6,6 @@ queries all nodes and combines the responses into a :class:`ClusterStatus`.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,7 +17,7 @@ import msgspec
 from edgesdk.cluster.discovery import Address, format_address, parse_address
 from edgesdk.cluster.pki import WARN_BEFORE
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.inference.host import cores, cpu_seconds, proportional_bytes
+from edgesdk.inference.host import cores, cpu_seconds, memory_bytes, proportional_bytes
 from edgesdk.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
@@ -198,7 +197,7 @@ def machine_status(pids: Iterable[int]) -> MachineStatus:
     known = list(pids)
     return MachineStatus(
         cores=cores(),
-        memory_total=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        memory_total=memory_bytes(),
         cpu_seconds=sum(map(cpu_seconds, known)),
         memory=sum(map(proportional_bytes, known)),
     )

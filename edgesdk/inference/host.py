@@ -3,15 +3,32 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import platform
 import re
+from functools import cache
 from pathlib import Path
+
+from edgesdk.inference.cgroups import cpu_limit, memory_limit
 
 
 def cores() -> int:
-    """Returns the CPU cores that this process may use."""
-    return len(os.sched_getaffinity(0))
+    """Returns the CPU cores that this process may use: its affinity, within its cgroup's quota."""
+    allowed = len(os.sched_getaffinity(0))
+    return min(allowed, _quota_cores() or allowed)
+
+
+def memory_bytes() -> int:
+    """Returns the memory that this process may use: the machine's, within its cgroup's limit."""
+    installed = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min(installed, memory_limit() or installed)
+
+
+@cache
+def _quota_cores() -> int | None:
+    limit = cpu_limit()
+    return None if limit is None else math.ceil(limit)
 
 
 def processor(root: Path = Path("/")) -> str:

@@ -17,6 +17,7 @@ from edgesdk.capture.fork_server import ForkServer
 from edgesdk.config import ApplicationConfig
 from edgesdk.durations import parse_size
 from edgesdk.errors import ConfigError, EdgeError, GraphError
+from edgesdk.inference.host import memory_bytes
 from edgesdk.isolation.graphs import BuildRequest, DescribedApplication, DescribedGraph
 from edgesdk.isolation.process import ApplicationFailed, ApplicationProcess
 from edgesdk.snapshot import ApplicationHealth, ApplicationState
@@ -43,7 +44,7 @@ class WorkerLimits:
     @classmethod
     def of(cls, name: str, entry: ApplicationConfig, deadline_ns: int = 0) -> WorkerLimits:
         """Returns the limits of *entry*, or the defaults for its deadline. Raises ConfigError."""
-        memory = min(_MEMORY, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2)
+        memory = min(_MEMORY, memory_bytes() // 2)
         try:
             memory = memory if entry.memory is None else parse_size(entry.memory)
         except ValueError as error:

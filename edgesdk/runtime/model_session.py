@@ -26,6 +26,7 @@ from edgesdk.inference import (
 )
 from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import declared_devices
+from edgesdk.inference.host import cores
 from edgesdk.inference.selftest import require_correct
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.batch_check import validate_batches
@@ -226,7 +227,7 @@ class ModelLoader:
         store: ArtifactStore | None = None,
         speeds: Path | None = None,
     ) -> None:
-        self._threads = threads or len(os.sched_getaffinity(0))
+        self._threads = threads or cores()
         self._parallel = parallel
         self.serial_ns = 0
         """The maximum duration of a SerialBatch for models loaded from now on, if inferences run in

@@ -12,7 +12,6 @@ print(node.summary())
 from __future__ import annotations
 
 import atexit
-import os
 import threading
 import time
 import weakref
@@ -28,6 +27,7 @@ from edgesdk.config import Config
 from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.inference.host import cores
 from edgesdk.isolation.applications import ApplicationWorkers
 from edgesdk.models import ModelRegistry
 from edgesdk.records import RunSummary, SinkStats
@@ -222,7 +222,7 @@ class Node(DeprecatedNodeMembers):
         files = self.spec.sources.values()
         if self._standing or not files or not all(source.lossless for source in files):
             return 1
-        return min(MAX_PARALLEL, self.config.node.threads or len(os.sched_getaffinity(0)))
+        return min(MAX_PARALLEL, self.config.node.threads or cores())
 
     @property
     def config(self) -> Config:

@@ -1,0 +1,46 @@
+"""CPU and memory limits, as the kernel shows them to containers and systemd units."""
+
+import os
+
+import pytest
+
+from edgesdk.inference import host
+from edgesdk.inference.cgroups import cpu_limit, memory_limit
+
+V1 = {"cpu/cpu.cfs_quota_us": "50000", "cpu/cpu.cfs_period_us": "100000"}
+LAYOUTS = {
+    "pod": ("0::/", {"cpu.max": "150000 100000", "memory.max": "1024"}, 1.5, 1024),
+    "unlimited": ("0::/", {"cpu.max": "max 100000", "memory.max": "max"}, None, None),
+    "limited slice": (
+        "0::/a.slice/b.service",
+        {"a.slice/cpu.max": "200000 100000", "a.slice/b.service/cpu.max": "400000 100000"},
+        2,
+        None,
+    ),
+    "v1 container": (
+        "4:memory:/docker/1\n3:cpuset:/docker/1\n2:cpu,cpuacct:/docker/1\n0::/",
+        {**V1, "memory/memory.limit_in_bytes": "2048"},
+        0.5,
+        2048,
+    ),
+    "v1 unlimited": ("2:cpu,cpuacct:/", {**V1, "cpu/cpu.cfs_quota_us": "-1"}, None, None),
+    "no cgroups": ("", {}, None, None),
+}
+
+
+@pytest.mark.parametrize(("own", "files", "cores", "memory"), LAYOUTS.values(), ids=LAYOUTS)
+def test_the_tightest_limit_is_found(tmp_path, own, files, cores, memory):
+    paths = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in {"proc/self/cgroup": own, **paths}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert (cpu_limit(tmp_path), memory_limit(tmp_path)) == (cores, memory)
+
+
+@pytest.mark.parametrize(("quota", "expected"), [(None, 16), (0.25, 1), (2.5, 3), (64, 16)])
+def test_thread_counts_follow_the_quota(monkeypatch, request, quota, expected):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(16)))
+    monkeypatch.setattr(host, "cpu_limit", lambda: quota)
+    host._quota_cores.cache_clear()
+    request.addfinalizer(host._quota_cores.cache_clear)
+    assert host.cores() == expected
