@@ -311,7 +311,8 @@ class FleetController:
             mine = set(np.flatnonzero(self.fleet.machine == machine.slot).tolist())
             self.trouble = f"{id_}: {why}"
             self.told(f"lost {self.trouble}; {len(mine)} streams move")
-            stateful = [s for s in sorted(mine) if not self.streams[s].stateless]
+            ran = sorted(mine.intersection(machine.told or ()))
+            stateful = [s for s in ran if not self.streams[s].stateless]
             if keep := [self.streams[s].name for s in stateful if not self.assigner.keeps_state(s)]:
                 self.told(f"{', '.join(keep)}: their state was on {id_} and is lost")
             self._lost[id_] = mine
