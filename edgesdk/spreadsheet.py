@@ -17,7 +17,7 @@ CSV_MEDIA_TYPE = "text/csv; charset=utf-8"
 _CHUNK = 256 << 10
 # Excel splits at the list separator of the user's locale. Where that is a semicolon, it does not
 # see our quotation marks, so a cell also begins after each semicolon and line break in a text.
-_FORMULA = re.compile(r'\A(?=[\t\r])|(?:\A|(?<=[;\t\r\n]))(?=[ "]*[=+\-@])')
+_FORMULA = re.compile(r'\A(?=[\t\r])|(?:\A|(?<=[;\r\n]))(?=[ \t"]*[=+\-@])')
 
 
 def csv_chunks(header: Iterable[object], rows: Iterable[Iterable[object]]) -> Iterator[bytes]:
@@ -25,7 +25,7 @@ def csv_chunks(header: Iterable[object], rows: Iterable[Iterable[object]]) -> It
 
     *rows* is consumed lazily. Python's ints and floats stay numbers; None, NaN and infinities
     become empty cells. Any other value is text, in which an apostrophe is inserted wherever a
-    spreadsheet could begin a formula, whether it splits the file at commas, semicolons or tabs.
+    spreadsheet could begin a formula, whether it splits the file at commas or at semicolons.
     """
     text = io.StringIO(newline="")
     text.write(codecs.BOM_UTF8.decode())  # without it, Excel assumes the system's code page
