@@ -7,6 +7,7 @@ import itertools
 import os
 import platform
 import re
+import select
 import shutil
 import socket
 import subprocess
@@ -34,9 +35,14 @@ FRAME_S = 10.0
 START_S = 60.0
 ANSWER_BYTES = 8 << 20
 VALUE_BYTES = 256 << 10
+KEEP_OUTPUT = b"# edgesdk: keep-output"
+"""A script with this line gets what it prints added to its results, as the field ``stdout``."""
+
 _LEVELS = 32
+_PRINTED = 2000  # bytes per frame
 _WORDS, _PIPE = 4096, 1 << 16
 _PAUSE_S = 0.005
+_TRACEBACK = "Traceback (most recent call last):"
 
 _START = "from edgesdk.scripts.runner import main; main()"
 # When memory runs out, the kernel kills a script before the node.
@@ -48,6 +54,7 @@ _ENVIRONMENT = {
     "HOME": "/",
     "LANG": "C.UTF-8",
     "PYTHONDONTWRITEBYTECODE": "1",
+    "PYTHONUNBUFFERED": "1",
     **{f"{library}_NUM_THREADS": "1" for library in ("OMP", "OPENBLAS", "MKL")},
 }
 _turns = itertools.count()
@@ -129,6 +136,18 @@ def _is_deep(value: Any) -> bool:
     return bool(level)
 
 
+def _keeps_output(script: Path) -> bool:
+    with suppress(OSError):
+        return KEEP_OUTPUT in script.read_bytes().splitlines()
+    return False
+
+
+def _printable(output: bytes) -> str:
+    """Decodes a script's output, without the control characters that must not reach a terminal."""
+    text = re.sub(r"\r\n?", "\n", output.decode("utf-8", "replace"))
+    return re.sub(r"[^\t\n -~\xa0-\U0010ffff]", "?", text).rstrip()
+
+
 class ScriptProcess:
     """Runs a script on one camera. Not thread-safe. The process exits with the thread that created
     it.
@@ -139,6 +158,7 @@ class ScriptProcess:
 
     def __init__(self, script: Path, shown: Path) -> None:
         check_sandbox()
+        self._keeps_output = _keeps_output(script)
         ours, theirs = socket.socketpair()
         told, tells = os.pipe()
         processors = sorted(os.sched_getaffinity(0))
@@ -162,7 +182,11 @@ class ScriptProcess:
         helpers.add(self._pid)
         self._script = script
         self._socket = ours
-        self._words = b""
+        self._words = self._printed = b""
+        self._reading = threading.Lock()
+        assert self._process.stdout is not None
+        self._output = self._process.stdout
+        os.set_blocking(self._output.fileno(), False)
         self._listener = threading.Thread(target=self._listen, name="script words", daemon=True)
         self._listener.start()
         with self._within(START_S, f"did not start reading its camera within {START_S:g} s"):
@@ -183,6 +207,8 @@ class ScriptProcess:
             self._socket.sendall(np.ascontiguousarray(pixels).data.cast("B"))
             answer = self._answer()
         self.ended = answer.ended
+        if printed := self._take_printed():
+            answer.fields.setdefault("stdout", {"type": "log", "text": printed})
         return answer.fields
 
     def close(self) -> None:
@@ -204,12 +230,12 @@ class ScriptProcess:
             yield
         except TimeoutError:
             self.close()
-            raise ProgramError(f"{self._script.name}: {complaint}, and was terminated") from None
+            raise self._error(f"{complaint}, and was terminated") from None
         except (OSError, EOFError):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(2.0)
             self.close()
-            raise ProgramError(f"{self._script.name}: {self._last_words()}") from None
+            raise self._error(self._last_words()) from None
         except (msgspec.MsgspecError, ValueError, RecursionError, DamagedJpeg) as error:
             self.close()
             raise ProgramError(f"{self._script.name}: malformed result: {error}") from None
@@ -247,20 +273,45 @@ class ScriptProcess:
         """Drains the script's output, keeping its tail, so that the script never blocks
         on a write.
         """
-        assert self._process.stdout is not None
-        with self._process.stdout as out:
-            while part := os.read(out.fileno(), _PIPE):
+        readable = select.poll()
+        readable.register(self._output, select.POLLIN)
+        while readable.poll() and self._read_output():
+            time.sleep(_PAUSE_S)  # endless output must not keep the node busy
+
+    def _read_output(self) -> bool:
+        """Reads what is in the pipe without waiting. Returns False once it is closed."""
+        with self._reading:
+            if self._output.closed:
+                return False
+            with suppress(BlockingIOError):
+                part = os.read(self._output.fileno(), _PIPE)
                 self._words = (self._words + part)[-_WORDS:]
-                time.sleep(_PAUSE_S)  # endless output must not keep the node busy
+                self._printed = (self._printed + part)[-_WORDS:]
+                if not part:
+                    self._output.close()
+            return not self._output.closed
+
+    def _take_printed(self) -> str:
+        """Returns the end of the output since the last call, if the script asks to keep it."""
+        if not self._keeps_output:
+            return ""
+        self._read_output()  # the script printed before it answered, so all of it has arrived
+        with self._reading:
+            printed, self._printed = self._printed, b""
+        if self.ended and _TRACEBACK.encode() in printed:
+            printed = printed.rpartition(_TRACEBACK.encode())[0]  # the error has it already
+        return ("[…]" if len(printed) > _PRINTED else "") + _printable(printed[-_PRINTED:])
+
+    def _error(self, message: str) -> ProgramError:
+        printed = self._take_printed()
+        output = f"\nOutput before the error:\n{printed}" if printed else ""
+        return ProgramError(f"{self._script.name}: {message}{output}")
 
     def _last_words(self) -> str:
         """Returns the script's last line, which names the error, and the traceback before it."""
         self._listener.join(1.0)
-        # Strip terminal control characters, which must not reach the node's log.
-        text = re.sub(
-            r"[^\n -~\xa0-\U0010ffff]", "?", self._words.decode("utf-8", "replace")
-        ).strip()
-        _, found, trace = text.rpartition("Traceback (most recent call last):")
+        text = _printable(self._words).strip()
+        _, found, trace = text.rpartition(_TRACEBACK)
         if not found:
             code = self._process.returncode
             if code == 0:

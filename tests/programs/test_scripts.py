@@ -62,6 +62,25 @@ def looker(file: Path) -> Callable[[], Any]:
     return look
 
 
+def test_output_is_in_the_results_of_a_script_that_asks_for_it(tmp_path: Path) -> None:
+    text = f"""{BEGIN}
+video = camera.open()
+for text in ("one", "x" * 100_000 + "end", "last"):
+    video.read()
+    print(text)
+raise ValueError("broken")
+"""
+    (tmp_path / "quiet.py").write_text(text)
+    assert "stdout" not in looker(tmp_path / "quiet.py")()
+    (tmp_path / "loud.py").write_bytes(text.encode() + sandbox.KEEP_OUTPUT)
+    look = looker(tmp_path / "loud.py")
+    assert look()["stdout"] == {"type": "log", "text": "one"}
+    long = look()["stdout"]["text"]
+    assert (long[-4:], len(long) < 2100) == ("xend", True)
+    with pytest.raises(ProgramError, match=r"(?s)ValueError: broken.*before the error:\nlast$"):
+        look()
+
+
 def test_a_ported_script_gives_a_result_for_each_frame(
     tmp_path: Path, records: Callable[[Path], list[dict[str, Any]]]
 ) -> None:
