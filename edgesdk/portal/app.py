@@ -21,6 +21,7 @@ from edgesdk.errors import EdgeError, PortalError
 from edgesdk.portal.accounts import User
 from edgesdk.portal.api import ROUTES, Call, Portal, Route
 from edgesdk.portal.camera_errors import without_addresses
+from edgesdk.portal.map_tiles import TILE_HEADER, TilePolicy, load_tiles
 from edgesdk.records import encode
 from edgesdk.redaction import redact
 from edgesdk.web.guard import HostGuard
@@ -39,7 +40,7 @@ _TYPES = {
     "json": "application/json",
     "html": "text/html",
 }
-_FILE = re.compile(r"[a-z_]+\.(css|js|json)")
+_FILE = re.compile(r"(?:vendor/)?[a-z_]+\.(css|js|json)")
 
 
 def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
@@ -59,7 +60,11 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             """Returns a page of the portal, or redirects to ``/login`` if there is no session."""
             if await run_in_threadpool(_user, portal, request) is None:
                 return RedirectResponse("/login", 303)
-            return Response(text, media_type="text/html")
+            headers = {}
+            if name == "cameras":
+                tiles = await run_in_threadpool(load_tiles, portal.accounts.database)
+                headers[TILE_HEADER] = tiles.origins()
+            return Response(text, headers=headers, media_type="text/html")
 
         return answer
 
@@ -69,7 +74,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
 
     async def static(request: Request) -> Response:
         """Returns a style sheet, script or data file of the portal's pages."""
-        name = request.path_params["name"]
+        name = request.url.path.removeprefix("/page/")
         if not _FILE.fullmatch(name) or not (files("edgesdk.portal") / "page" / name).is_file():
             raise PortalError(f"there is no page {name[:60]!r}", status=404)
         return _file(name)
@@ -87,13 +92,14 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             *(routing.Route(path, page(name)) for path, name in _PAGES.items()),
             routing.Route("/login", login_page),
             routing.Route("/page/{name}", static),
+            routing.Route("/page/vendor/{name}", static),
             *sign_in_routes(portal.accounts, _COOKIE, behind),
             *(
                 routing.Route(route.path, _endpoint(portal, route), methods=[route.method])
                 for route in ROUTES
             ),
         ],
-        middleware=[Middleware(HostGuard, names=behind)],
+        middleware=[Middleware(TilePolicy), Middleware(HostGuard, names=behind)],
         exception_handlers={EdgeError: failed, Exception: failed},
     )
 
@@ -113,6 +119,8 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
         # Authorise again now that the body has arrived: a client could delay it until its
         # credentials have been revoked.
         call = Call(portal, allowed(request), request.path_params, dict(request.query_params), body)
+        if request.path_params.get("id", 0) >= 1 << 63:  # SQLite cannot even compare it
+            raise PortalError("there is no such id", status=404)
         if route.method != "GET":
             portal.ownership.check(call.user, route.changes(call))
         found = route.answer(call)

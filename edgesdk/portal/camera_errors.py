@@ -13,7 +13,10 @@ from contextlib import suppress
 from edgesdk.capture import parse_source
 from edgesdk.errors import EdgeError
 
-__all__ = ["Reasons", "camera_error", "without_addresses"]
+__all__ = ["LOCAL", "Reasons", "camera_error", "without_addresses"]
+
+LOCAL = ("file:", "v4l2:", "gst:")
+"""The schemes of the addresses that errors quote without their scheme."""
 
 _URL = r"\b[a-z][a-z0-9+]*://"
 # An address may contain blanks, commas and semicolons; in a message it ends at ": ".
@@ -71,15 +74,21 @@ class Reasons:
 
     addresses: of the job's cameras; read only if a reason needs them. A reason that mentions no
     address passes unchanged, since authors debug their scripts by it.
+    strict: treat every reason as one that mentions an address.
     """
 
-    def __init__(self, addresses: Iterable[str], *, admin: bool) -> None:
+    def __init__(self, addresses: Iterable[str], *, admin: bool, strict: bool = False) -> None:
+        self._strict = strict
         self._addresses = addresses
         self._admin = admin
         self._paths: list[str] | None = None
 
     def __call__(self, text: str) -> str:
-        if text and (_MENTION.search(text) or any(path in text for path in self._local_paths())):
+        if text and (
+            self._strict
+            or _MENTION.search(text)
+            or any(path in text for path in self._local_paths())
+        ):
             return camera_error(text, admin=self._admin)
         return text
 
@@ -88,7 +97,7 @@ class Reasons:
         if self._paths is None:
             self._paths = []
             for address in self._addresses:
-                if address.lower().startswith(("file:", "v4l2:", "gst:")):
+                if address.lower().startswith(LOCAL):
                     with suppress(EdgeError):
                         self._paths.append(parse_source(address).location)
         return self._paths

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sqlite3
 import time
@@ -11,9 +12,12 @@ from typing import Any
 import numpy as np
 
 from edgesdk.errors import PortalError
-from edgesdk.portal.camera_errors import Reasons, camera_error, without_addresses
-from edgesdk.portal.camera_list import CameraList, ListedCamera, public_name, public_origin
+from edgesdk.portal.camera_addresses import public_name, public_origin
+from edgesdk.portal.camera_errors import LOCAL, Reasons, camera_error, without_addresses
+from edgesdk.portal.camera_merge import EDITABLE, ListMerge, merge
 from edgesdk.portal.database import Database
+from edgesdk.portal.job_rows import ACTIVE
+from edgesdk.portal.lists.listed import CameraList, ListedCamera
 from edgesdk.redaction import redact_url
 
 __all__ = ["STATES", "Cameras", "without_addresses"]
@@ -30,6 +34,7 @@ _STATES_S = 10.0
 _AGAIN = (3600.0, 4 * 3600.0, _DAY)  # back-off between checks of a failed camera
 
 
+_IDS = "(SELECT value FROM json_each(?))"
 _WORDS = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH ?)"
 
 
@@ -55,56 +60,126 @@ class Cameras:
 
     def hides_some_of(self, source: str) -> bool:
         """Returns whether a camera of the list *source* is hidden."""
-        rows = self._database.read.execute("SELECT id FROM camera WHERE source = ?", [source])
-        return not self.has(row[0] for row in rows.fetchall())
+        return not self.has(self.of_source(source))
 
     def has(self, cameras: Iterable[int]) -> bool:
-        """Returns whether none of *cameras* is hidden."""
-        return not self._tag or set(cameras) <= set(np.frombuffer(self.matches({}), "<u4").tolist())
+        """Returns whether none of *cameras* is hidden. A deleted one is judged by its last tags."""
+        if not self._tag:
+            return True
+        wanted = set(cameras)
+        (visible,) = self._database.read.execute(
+            "SELECT count(*) FROM (SELECT id, tags FROM camera UNION ALL "
+            f"SELECT id, tags FROM deleted_camera) WHERE id IN {_IDS} "
+            "AND instr(' ' || tags || ' ', ?)",
+            [json.dumps([*wanted]), f" {self._tag} "],
+        ).fetchone()
+        return bool(visible == len(wanted))
 
-    def store(self, source: str, listed: CameraList, *, trusted: bool) -> dict[str, int]:
+    def store(
+        self, source: str, listed: CameraList, *, trusted: bool, overwrite: bool = False
+    ) -> dict[str, int]:
         """Replaces the cameras of *source* with *listed*. Cameras that are missing become *gone*.
 
-        trusted: an admin imported them, so they may be in a private network. Returns the number of
-        new, changed, unchanged and gone cameras.
+        trusted: an admin imported them, so they may be in a private network.
+        overwrite: replace manual edits too.
+
+        Returns the number of new, changed, unchanged and gone cameras.
         """
+        names = _COLUMNS.split()
         with self._database.write() as rows:
-            before = self._stored(rows, source)
-            fresh = [c for c in listed.cameras if c.key not in before]
-            known = [c for c in listed.cameras if c.key in before]
-            changed = [c for c in known if before[c.key][1] != _values(c, source, trusted)]
-            moved = [c for c in known if before[c.key][2] != (c.uri, c.snapshot)]
-            names = _COLUMNS.split()
+            plan = self.merged(source, listed, overwrite=overwrite)
+            new = list(enumerate(plan.new, _last_id(rows) + 1))
+            updates, moved, changed = [], [], 0
+            for row, camera, edited in plan.known:
+                values = _values(camera, source, trusted)
+                differs = values != tuple(row[name] for name in names)
+                if differs or edited != row["edited"]:
+                    updates.append((*values, edited, row["id"]))
+                if has_moved := (row["uri"], row["snapshot"]) != (camera.uri, camera.snapshot):
+                    moved.append((row["id"], camera))
+                changed += differs or has_moved
+            assignments = ", ".join(f"{name} = ?" for name in [*names, "edited"])
+            rows.executemany(f"UPDATE camera SET {assignments} WHERE id = ?", updates)
             rows.executemany(
-                f"INSERT INTO camera ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})",
-                [_values(c, source, trusted) for c in fresh],
+                f"INSERT INTO camera (id, {', '.join(names)}) VALUES (?{', ?' * len(names)})",
+                ((id_, *_values(camera, source, trusted)) for id_, camera in new),
             )
-            rows.executemany(
-                f"UPDATE camera SET {', '.join(f'{n} = ?' for n in names)} WHERE id = ?",
-                [(*_values(c, source, trusted), before[c.key][0]) for c in changed],
-            )
-            ids = {key: entry[0] for key, entry in self._stored(rows, source).items()}
             rows.executemany(
                 "INSERT OR REPLACE INTO address (camera, uri, snapshot) VALUES (?, ?, ?)",
-                [(ids[c.key], c.uri, c.snapshot) for c in [*fresh, *moved]],
+                ((id_, camera.uri, camera.snapshot) for id_, camera in [*new, *moved]),
             )
-            back = {c.key for c in known}
-            gone = [(ids[key],) for key in before.keys() - back]
-            rows.executemany(f"UPDATE camera SET state = {_GONE} WHERE id = ?", gone)
-            again = [(ids[key],) for key in back]
             rows.executemany(
-                f"UPDATE camera SET state = {_NEW}, check_at = 0 WHERE id = ? AND state = {_GONE}",
-                again,
+                f"UPDATE camera SET state = {_GONE} WHERE id = ?",
+                ((row["id"],) for row in plan.gone),
+            )
+            rows.executemany(
+                f"UPDATE camera SET state = {_NEW}, check_at = 0 WHERE id = ?",
+                ((row["id"],) for row, _, _ in plan.known if row["state"] == _GONE),
             )
             rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
         self.refresh_points()
-        counted = {c.key for c in changed} | {c.key for c in moved}
         return {
-            "new": len(fresh),
-            "changed": len(counted),
-            "unchanged": len(known) - len(counted),
-            "gone": len(gone),
+            "new": len(new),
+            "changed": changed,
+            "unchanged": len(plan.known) - changed,
+            "gone": len(plan.gone),
         }
+
+    def merged(self, source: str, listed: CameraList, *, overwrite: bool = False) -> ListMerge:
+        """Returns what storing *listed* as *source* would change."""
+        stored = self._database.read.execute(
+            "SELECT camera.*, uri, snapshot FROM camera JOIN address ON camera = id "
+            "WHERE source = ?",
+            [source],
+        )
+        return merge(stored.fetchall(), listed.cameras, overwrite=overwrite)
+
+    def delete(self, cameras: Iterable[int]) -> int:
+        """Deletes those of *cameras* that exist, with their addresses, and returns their number.
+        Finished jobs keep their results. Raises PortalError if a running job uses one of them.
+        """
+        ids = [json.dumps([*cameras])]
+        used = "FROM job, json_each(job.cameras) AS used WHERE"
+        with self._database.write() as rows:
+            running = rows.execute(
+                f"SELECT job.id, used.value {used} state IN {ACTIVE} AND used.value IN {_IDS}", ids
+            ).fetchone()
+            if running:
+                raise PortalError(
+                    f"job {running[0]} is using camera {running[1]}: stop the job first", status=409
+                )
+            rows.execute(
+                "INSERT OR REPLACE INTO setting VALUES ('last_camera', ?)", [_last_id(rows)]
+            )
+            labels = rows.execute(
+                "SELECT id, name, lat, lon, tags, uri FROM camera JOIN address ON camera = id "
+                f"WHERE id IN {_IDS} AND id IN (SELECT used.value {used} NOT hidden)",
+                ids,
+            ).fetchall()
+            rows.executemany(
+                "INSERT INTO deleted_camera VALUES (?, ?, ?, ?, ?, ?)",
+                (
+                    (id_, public_name(name, uri), lat, lon, tags, uri.lower().startswith(LOCAL))
+                    for id_, name, lat, lon, tags, uri in labels
+                ),
+            )
+            count = rows.execute(f"DELETE FROM camera WHERE id IN {_IDS}", ids).rowcount
+            rows.execute(
+                "DELETE FROM owner WHERE kind = 'list' AND name NOT IN (SELECT source FROM camera)"
+            )
+            rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
+        self.refresh_points()
+        return count
+
+    def of_source(self, source: str) -> list[int]:
+        """Returns the ids of all cameras of the list *source*."""
+        rows = self._database.read.execute("SELECT id FROM camera WHERE source = ?", [source])
+        return [row[0] for row in rows]
+
+    def deleted(self, cameras: Sequence[int]) -> list[sqlite3.Row]:
+        """Returns ``id``, ``name``, ``lat``, ``lon`` and ``local`` of a job's deleted cameras."""
+        query = f"SELECT * FROM deleted_camera WHERE id IN {_IDS}"
+        return self._database.read.execute(query, [json.dumps(cameras)]).fetchall()
 
     def is_trusted(self, source: str) -> bool:
         """Returns whether an admin has stored cameras of *source*."""
@@ -113,12 +188,7 @@ class Cameras:
 
     def compare(self, source: str, listed: CameraList) -> dict[str, int]:
         """Returns how many cameras an import would add, and how many would be gone."""
-        rows = self._database.read.execute(
-            "SELECT source_key FROM camera WHERE source = ?", [source]
-        )
-        before = {row[0] for row in rows}
-        now = {camera.key for camera in listed.cameras}
-        return {"new": len(now - before), "known": len(now & before), "gone": len(before - now)}
+        return self.merged(source, listed).counts()
 
     def points(self) -> bytes:
         """Returns all cameras for the map, ordered by id: their number, then longitudes, latitudes
@@ -185,20 +255,21 @@ class Cameras:
         return {"sources": {row[0]: row[1] for row in sources}, "tags": sorted(most)}
 
     def edit(self, camera: int, fields: Mapping[str, Any]) -> None:
-        """Changes name, place, position or tags of a camera. Raises PortalError where there is
-        none."""
-        allowed = {
-            key: fields[key] for key in ("name", "place", "lat", "lon", "tags") if key in fields
-        }
+        """Changes name, place, position or tags of a camera, and protects the changed fields from
+        later imports. Raises PortalError if the camera does not exist."""
         with self._database.write() as rows:
-            if not allowed:
-                return
-            text = ", ".join(f"{key} = ?" for key in allowed)
-            done = rows.execute(
-                f"UPDATE camera SET {text} WHERE id = ?", [*allowed.values(), camera]
-            )
-            if not done.rowcount:
+            row = rows.execute("SELECT * FROM camera WHERE id = ?", [camera]).fetchone()
+            if row is None:
                 raise PortalError(f"there is no camera {camera}", status=404)
+            now = {c: fields.get(c, row[c]) for columns in EDITABLE.values() for c in columns}
+            if (now["lat"] is None) != (now["lon"] is None):
+                raise PortalError("a position needs both a latitude and a longitude")
+            changed = {
+                name for name, columns in EDITABLE.items() if any(now[c] != row[c] for c in columns)
+            }
+            now["edited"] = " ".join(sorted(changed.union(row["edited"].split())))
+            text = ", ".join(f"{column} = ?" for column in now)
+            rows.execute(f"UPDATE camera SET {text} WHERE id = ?", [*now.values(), camera])
             rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
         self.refresh_points()
 
@@ -215,7 +286,9 @@ class Cameras:
             for uri, snapshot, _ in self._addresses(cameras).values():
                 yield from (uri, snapshot)
 
-        return Reasons(addresses(), admin=admin)
+        # The path of a deleted file or device is no longer known, so any reason may name it.
+        strict = any(row["local"] for row in self.deleted(cameras))
+        return Reasons(addresses(), admin=admin, strict=strict)
 
     def _addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
         found: dict[int, tuple[str, str, bool]] = {}
@@ -249,7 +322,7 @@ class Cameras:
                 return
             failures = row["failures"] + 1 if cause else 0
             wait = _AGAIN[min(failures, len(_AGAIN)) - 1] if cause else _DAY
-            state = _FAILED if cause else _OK
+            state = _GONE if row["state"] == _GONE else _FAILED if cause else _OK
             rows.execute(
                 "UPDATE camera SET state = ?, cause = ?, failures = ?, check_at = ?, "
                 "seen_at = coalesce(?, seen_at) WHERE id = ?",
@@ -263,16 +336,14 @@ class Cameras:
                 ],
             )
 
-    @staticmethod
-    def _stored(
-        rows: sqlite3.Connection, source: str
-    ) -> dict[str, tuple[int, tuple[Any, ...], tuple[str, str]]]:
-        found = rows.execute(
-            f"SELECT id, uri, snapshot, {', '.join(_COLUMNS.split())} FROM camera "
-            "LEFT JOIN address ON camera = id WHERE source = ?",
-            [source],
-        )
-        return {row["source_key"]: (row[0], tuple(row)[3:], (row[1], row[2])) for row in found}
+
+def _last_id(rows: sqlite3.Connection) -> int:
+    """Returns the highest id that a camera has ever had, so that none is used twice."""
+    (found,) = rows.execute(
+        "SELECT max(coalesce((SELECT max(id) FROM camera), 0), "
+        "coalesce((SELECT value FROM setting WHERE name = 'last_camera'), 0))"
+    ).fetchone()
+    return int(found)
 
 
 def _values(camera: ListedCamera, source: str, trusted: bool) -> tuple[Any, ...]:
@@ -349,4 +420,5 @@ def _described(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, Any]:
         "cause": camera_error(row["cause"], admin=admin),
         "seen_at": row["seen_at"],
         "address": shown,
+        "edited": [name for name in EDITABLE if name in row["edited"].split()],
     }

@@ -74,6 +74,18 @@ JOIN user ON role = 'author' AND password IS NOT NULL AND (tag = '' OR NOT EXIST
     WHERE source = list.source AND NOT instr(' ' || tags || ' ', ' ' || tag || ' ')))
 GROUP BY list.source HAVING count(*) = 1;
 """,
+    """
+-- The fields that were edited manually, which an import keeps; see camera_merge.py.
+ALTER TABLE camera ADD COLUMN edited TEXT NOT NULL DEFAULT '';
+UPDATE camera SET edited = 'unknown';
+-- What the jobs that ran on a deleted camera still need: its label, and who may see them.
+CREATE TABLE deleted_camera (
+    id INTEGER PRIMARY KEY, name TEXT NOT NULL, lat REAL, lon REAL, tags TEXT NOT NULL,
+    local INTEGER NOT NULL);
+-- A job that a user deleted keeps its row, so that its id and its cost stay.
+ALTER TABLE job ADD COLUMN hidden INTEGER NOT NULL DEFAULT 0;
+CREATE TABLE setting (name TEXT PRIMARY KEY, value NOT NULL);
+""",
 )
 
 

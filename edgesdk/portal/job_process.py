@@ -6,7 +6,6 @@ The process outlives the portal, and a restarted portal adopts it.
 from __future__ import annotations
 
 import contextlib
-import shutil
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -26,9 +25,11 @@ from edgesdk.config import (
 )
 from edgesdk.host.process import NodeProcess
 from edgesdk.inference.host import cpu_seconds, proportional_bytes
+from edgesdk.portal.job_log import JobLog
 from edgesdk.portal.programs import Program
 from edgesdk.portal.results import FrameCounter
 from edgesdk.records import ErrorDocument, RunSummary
+from edgesdk.scripts.sandbox import KEEP_OUTPUT
 from edgesdk.web.tokens import TOKEN_FILE, read_token
 
 __all__ = ["JobProcess", "Usage"]
@@ -63,6 +64,7 @@ class JobProcess:
         self._process = NodeProcess(folder)
         self._summary = self._process.summary
         self.frame_counter = FrameCounter(self.results)
+        self.log = JobLog(self.results)
 
     def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
         """Writes the configuration. *cameras*: URIs (with passwords) by id."""
@@ -100,7 +102,8 @@ class JobProcess:
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         copy = self.folder / "script.py"
         if program.script is not None and not copy.exists():
-            shutil.copyfile(program.script, copy)
+            # At the end, so that tracebacks keep the author's line numbers.
+            copy.write_bytes(b"\n".join([program.script.read_bytes(), KEEP_OUTPUT, b""]))
 
     def running(self) -> bool:
         return self._process.pid is not None

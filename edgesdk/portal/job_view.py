@@ -7,15 +7,16 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from edgesdk.portal.camera_errors import camera_error
+from edgesdk.portal.camera_errors import camera_error, without_addresses
 from edgesdk.portal.cameras import Cameras
 from edgesdk.portal.job_process import JobProcess
-from edgesdk.portal.jobs import ACTIVE, described
+from edgesdk.portal.job_rows import ACTIVE, described
 from edgesdk.portal.results import course, failures, newest, numbers_of, pictures_of
 
-__all__ = ["job_document", "names_of"]
+__all__ = ["job_document", "job_log", "names_of"]
 
 _SHOWN = 300
+_LOG_LINES = 500
 _ENDS = ("ok", "late", "dropped", "failed")
 
 
@@ -28,7 +29,24 @@ def names_of(cameras: Cameras, row: sqlite3.Row) -> dict[str, dict[str, Any]]:
         for camera in cameras.find({"ids": some, "limit": "1000"}):
             known = {key: camera[key] for key in ("id", "name", "lat", "lon")}
             found[f"c{camera['id']}"] = known
+    for gone in cameras.deleted(ids):
+        found[f"c{gone['id']}"] = {key: gone[key] for key in ("id", "name", "lat", "lon")}
     return found
+
+
+def job_log(cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: bool) -> str:
+    """Returns the end of what the job's script printed, and its errors, with UTC times and camera
+    names. Admins also get the end of the log of the job's process."""
+    lines = []
+    if entries := process.log.entries():
+        names = names_of(cameras, row)
+        reasons = cameras.reasons(json.loads(row["cameras"]), admin=admin)
+        for entry in entries:
+            text = reasons(entry.text) if entry.failed else entry.text
+            prefix = f"{entry.time:%H:%M:%S}Z [{names.get(entry.camera, {}).get('name')}]"
+            lines += [f"{prefix} {line}\n" for line in text.splitlines()[-_LOG_LINES:]]
+    own = without_addresses(process.last_words()) if admin else ""
+    return own + "".join(lines[-_LOG_LINES:])
 
 
 def job_document(

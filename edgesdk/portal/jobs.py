@@ -28,6 +28,7 @@ from edgesdk.portal.database import Database
 from edgesdk.portal.estimate import JobEstimate, Need, assumed, estimate, listed_machines
 from edgesdk.portal.fetch import with_option
 from edgesdk.portal.job_process import JobProcess, Usage
+from edgesdk.portal.job_rows import ACTIVE, KEPT_S, described
 from edgesdk.portal.programs import Programs
 from edgesdk.portal.rented_jobs import Rental, RentedJob
 from edgesdk.portal.results import failures, newest
@@ -37,11 +38,7 @@ __all__ = ["ACTIVE", "Jobs", "NewJob", "described"]
 
 _log = logging.getLogger("edgesdk.portal")
 
-ACTIVE = ("starting", "running", "stopping")
-"""States of a job whose process should be running or is stopping."""
-
 TRIAL_S = 20.0
-KEPT_S = 30 * 86400.0
 _LOOK_S = 0.5
 _STARTS = 5
 _MEASURE_S = 6.0
@@ -182,10 +179,10 @@ class Jobs:
                 "a lower frame rate",
                 status=409,
             )
-        missing = set(cameras) - self._cameras.addresses(cameras).keys()
-        if missing:
-            raise PortalError(f"there is no camera {min(missing)}", status=404)
-        with self._database.write() as rows:
+        with self._database.write() as rows:  # so that no camera is deleted meanwhile
+            missing = set(cameras) - self._cameras.addresses(cameras).keys()
+            if missing:
+                raise PortalError(f"there is no camera {min(missing)}", status=404)
             done = rows.execute(
                 "INSERT INTO job (user, program, fps, seconds, cameras, trial, state, created, "
                 "on_nodes, usd_per_hour, rented_usd) "
@@ -211,6 +208,15 @@ class Jobs:
             )
         self._wake.set()
 
+    def delete(self, job: int) -> None:
+        """Hides a job and deletes its files. A running one is stopped first, in the background.
+        Its cost still counts towards the spending limits.
+        """
+        with self._database.write() as rows:
+            rows.execute("UPDATE job SET hidden = 1 WHERE id = ?", [job])
+            self.stop(job)
+        self._forget()
+
     def row(self, job: int) -> sqlite3.Row:
         """Returns the row of *job*. Raises PortalError where there is none."""
         query = (
@@ -228,7 +234,7 @@ class Jobs:
         """
         rows = self._database.read.execute(
             "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
-            "ORDER BY job.id DESC LIMIT 200"
+            "WHERE NOT hidden ORDER BY job.id DESC LIMIT 200"
         )
         return [
             {**described(row), "reason": cameras.reasons(ids, admin=admin)(row["reason"])}
@@ -405,6 +411,7 @@ class Jobs:
         self._measured.pop(job, None)
         words, spent = without_addresses(reason)[:1000], self.process(job).spent()
         self._set(job, state=state, reason=words, ended=time.time(), rented_usd=spent)
+        self._forget()  # it may have been deleted while it ran
 
     def _set(self, job: int, **fields: object) -> None:
         names = ", ".join(f"{name} = ?" for name in fields)
@@ -414,13 +421,17 @@ class Jobs:
         self._database.read.execute(query, [*fields.values(), job])
 
     def _forget(self) -> None:
-        """Deletes the results of jobs that are past their retention period."""
+        """Deletes the files of ended jobs that were deleted or are past their retention period."""
         rows = self._database.read.execute(
-            "SELECT id FROM job WHERE ended < ? AND state != 'deleted'", [time.time() - KEPT_S]
+            f"SELECT id, hidden, ended FROM job WHERE (hidden OR ended < ?) "
+            f"AND state NOT IN {(*ACTIVE, 'deleted')}",
+            [time.time() - KEPT_S],
         ).fetchall()
-        for row in rows:
-            shutil.rmtree(self._folder / str(row["id"]), ignore_errors=True)
-            self._set(row["id"], state="deleted", ended=None)
+        for job, hidden, ended in rows:
+            shutil.rmtree(self._folder / str(job), ignore_errors=True)
+            self._set(job, state="deleted", reason="", ended=ended if hidden else None)
+            with self._lock:
+                self._processes.pop(job, None)
 
 
 def _judged(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
@@ -430,30 +441,6 @@ def _judged(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
     late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
     why = next(iter(failures(last).values()), late)
     return "failed", why if last else "no camera delivered a frame"
-
-
-def described(row: sqlite3.Row) -> dict[str, Any]:
-    """Returns the summary of a job for the API."""
-    names = (
-        "id",
-        "program",
-        "fps",
-        "seconds",
-        "state",
-        "reason",
-        "created",
-        "started",
-        "ended",
-        "owner",
-        "rented_usd",
-    )
-    return {
-        **{name: row[name] for name in names},
-        "trial": bool(row["trial"]),
-        "on_nodes": bool(row["on_nodes"]),
-        "cameras": len(json.loads(row["cameras"])),
-        "kept_until": row["ended"] and row["ended"] + KEPT_S,
-    }
 
 
 def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:

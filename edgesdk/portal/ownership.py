@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from edgesdk.errors import PortalError
 from edgesdk.portal.accounts import User
-from edgesdk.portal.cameras import Cameras
 from edgesdk.portal.database import Database
 from edgesdk.portal.programs import Programs
+
+if TYPE_CHECKING:
+    from edgesdk.portal.cameras import Cameras
 
 __all__ = ["Owned", "Ownership"]
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ast
+import hashlib
 import importlib
 import os
 import re
+import unicodedata
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,9 +16,10 @@ from edgesdk.errors import PortalError
 from edgesdk.graph import Application, load_application
 from edgesdk.scripts.sandbox import check_sandbox
 
-__all__ = ["Program", "Programs"]
+__all__ = ["Program", "Programs", "script_name"]
 
 _BUILT_IN = "edgesdk.programs"
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,40}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +86,7 @@ class Programs:
         has no sandbox.
         """
         check_sandbox()
-        if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_-]{0,40}", name) or name in self._found:
+        if not _NAME.fullmatch(name) or name in self._found:
             raise PortalError(
                 f"the name {name[:50]!r}: expected up to 40 letters, digits, '-' and '_', and not "
                 "the name of a built-in program"
@@ -97,6 +100,24 @@ class Programs:
         beside = self._folder / f"{name}.new"
         beside.write_bytes(text)
         beside.replace(self._folder / f"{name}.py")
+
+
+def script_name(file_name: str) -> str:
+    """Returns the program name for an uploaded file: ``edges (1).py`` becomes ``edges_1``. A valid
+    name, an empty one and a path are returned unchanged."""
+    stem = re.sub(r"\.py\Z", "", file_name.strip(), flags=re.IGNORECASE)
+    if not stem or _NAME.fullmatch(stem) or "/" in stem:
+        return stem
+    letters = "".join(
+        c for c in unicodedata.normalize("NFKD", stem) if not unicodedata.combining(c)
+    )
+    name = "_".join(re.findall(r"[A-Za-z0-9_-]+", letters))
+    if not name[:1].isalpha():
+        name = f"script_{name}".rstrip("_")
+    if len(name) > 41 or any(c.isalnum() and not c.isascii() for c in letters):
+        # Dropping characters must not make two files replace each other.
+        name = f"{name[:34]}_{hashlib.sha256(stem.encode()).hexdigest()[:6]}"
+    return name
 
 
 def _script(file: Path) -> Program:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import csv
 import io
 import itertools
 import re
@@ -18,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+
+from edgesdk.spreadsheet import csv_chunks
 
 __all__ = [
     "FrameCounter",
@@ -39,7 +40,6 @@ Names = Mapping[str, Mapping[str, Any]]
 
 _TAIL = 1 << 20
 _MOST_COLUMNS = 1000
-_FORMULA = ("=", "+", "-", "@", "\t", "\r")
 _PIECE = 256 << 10
 
 
@@ -162,41 +162,46 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
         if len(columns) > _MOST_COLUMNS:  # a script may give each value a name of its own
             columns = dict.fromkeys(itertools.islice(columns, _MOST_COLUMNS))
             break
-    text = io.StringIO(newline="")
-    table = csv.writer(text)
+
+    def rows() -> Iterator[list[Any]]:
+        for record in _filtered(file, reasons):
+            known = names.get(record["camera"], {})
+            values = _numbers(record["outputs"])
+            yield [
+                *(known.get(key) for key in ("id", "name", "lat", "lon")),
+                _time(record).isoformat(timespec="milliseconds"),
+                *(record["state"], record["reason"]),
+                *(values.get(column) for column in columns),
+            ]
+
     known_columns = ("camera_id", "camera", "latitude", "longitude", "time", "state", "reason")
-    table.writerow([*known_columns, *map(_cell, columns)])
-    for record in _filtered(file, reasons):
-        known = names.get(record["camera"], {})
-        values = _numbers(record["outputs"])
-        row = [known.get("id"), known.get("name"), known.get("lat"), known.get("lon")]
-        row += [_time(record).isoformat(timespec="milliseconds"), record["state"], record["reason"]]
-        table.writerow([_cell(value) for value in (*row, *(values.get(c) for c in columns))])
-        if text.tell() > _PIECE:
-            yield text.getvalue().encode()
-            text.seek(0)
-            text.truncate()
-    yield text.getvalue().encode()
+    yield from csv_chunks([*known_columns, *columns], rows())
 
 
 def pictures_zip(file: Path, names: Names) -> Iterator[bytes]:
-    """Streams a ZIP archive of all images, named ``CAMERA/TIME-OUTPUT.jpg``."""
+    """Streams a ZIP archive of all images, each under the path that its record has as ``file``."""
     out = _Pieces()
     with zipfile.ZipFile(out, "w", zipfile.ZIP_STORED) as archive:
         for record in records(file):
-            known = names.get(record["camera"], {})
-            folder = f"{_file_name(str(known.get('name')))}_{known.get('id')}"
             at = _time(record)
             for name, picture in _pictures(record["outputs"]):
-                data = picture_bytes(file, picture)
-                if data is None:
+                path = str(picture.get("file") or _embedded_path(record, name, names))
+                # A script can put any path into a record, and it must not escape when unpacked.
+                if path.startswith("/") or "\\" in path or ".." in path.split("/"):
                     continue
-                clock = at.strftime("%Y%m%dT%H%M%S.%f")[:-3]
-                path = f"{folder}/{clock}-{_file_name(name)}.jpg"
-                archive.writestr(zipfile.ZipInfo(path, at.timetuple()[:6]), data)
+                data = None if path in archive.NameToInfo else picture_bytes(file, picture)
+                if data is not None:
+                    archive.writestr(zipfile.ZipInfo(path, at.timetuple()[:6]), data)
                 if out.size > _PIECE:
                     yield out.take()
     yield out.take()
+
+
+def _embedded_path(record: Mapping[str, Any], name: str, names: Names) -> str:
+    """Returns ``CAMERA/TIME-NAME.jpg`` for an image that is embedded in its record."""
+    known = names.get(record["camera"], {})
+    clock = _time(record).strftime("%Y%m%dT%H%M%S.%f")[:-3]
+    return f"{_file_name(str(known.get('name')))}_{known.get('id')}/{clock}-{_file_name(name)}.jpg"
 
 
 def picture_bytes(results: Path, picture: Mapping[str, Any]) -> bytes | None:
@@ -227,7 +232,7 @@ def _numbers(outputs: Any, name: str = "") -> dict[str, Any]:
     """Returns the numbers and texts in a record's outputs; of detections, how many there are."""
     if not isinstance(outputs, dict):
         return {name or "value": outputs} if isinstance(outputs, (int, float, str)) else {}
-    if outputs.get("type") == "picture":
+    if outputs.get("type") in ("picture", "log"):
         return {}
     if isinstance(outputs.get("items"), list):
         return {name: len(outputs["items"])}
@@ -256,13 +261,6 @@ def _file_name(text: str) -> str:
 
 def _time(record: Mapping[str, Any]) -> datetime:
     return datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
-
-
-def _cell(value: Any) -> Any:
-    """Escapes a cell so that spreadsheets do not run it as a formula. Camera names are
-    untrusted.
-    """
-    return f"'{value}" if isinstance(value, str) and value[:1] in _FORMULA else value
 
 
 class _Pieces(io.RawIOBase):

@@ -45,6 +45,7 @@ class Rule:
 RULES = {
     "GET /login": Rule(""),
     "GET /page/{name}": Rule("", "/page/common.js"),
+    "GET /page/vendor/{name}": Rule("", "/page/vendor/leaflet.css"),
     "POST /api/login": Rule("", status=400),
     "POST /api/invitation": Rule("", status=400),
     "POST /api/logout": Rule(""),
@@ -59,12 +60,18 @@ RULES = {
     "GET /api/cameras/{id:int}/snapshot.jpg": Rule("viewer", hidden=True),
     "POST /api/cameras/{id:int}": Rule("admin", body={"place": "Oslo"}),
     "POST /api/imports": Rule("author", "/api/imports?source=theirs", LIST, owned=True),
+    "DELETE /api/cameras/{id:int}": Rule("admin", "/api/cameras/9", status=404),
+    "DELETE /api/cameras": Rule("admin", body={"cameras": [9]}),
+    "POST /api/tiles": Rule("admin", body={"url": ""}),
+    # 409: the owner's job is using the list's camera.
+    "DELETE /api/imports": Rule("author", "/api/imports?source=theirs", owned=True, status=409),
     "POST /api/programs": Rule("author", "/api/programs?name=script", "pass", owned=True),
     "POST /api/estimates": Rule("runner", body=JOB, hidden=True),
     "GET /api/jobs": Rule("viewer"),
     "POST /api/jobs": Rule("runner", body=JOB, hidden=True),
     "GET /api/jobs/{id:int}": Rule("viewer", hidden=True),
     "POST /api/jobs/{id:int}/stop": Rule("runner", hidden=True, owned=True),
+    "DELETE /api/jobs/{id:int}": Rule("runner", hidden=True, owned=True),
     "GET /api/jobs/{id:int}/results.csv": Rule("viewer", hidden=True),
     "GET /api/jobs/{id:int}/results.jsonl": Rule("viewer", hidden=True),
     "GET /api/jobs/{id:int}/pictures.zip": Rule("viewer", hidden=True),
@@ -127,6 +134,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     app = make_portal_app(parts)
     with closing(HttpServer(app, "127.0.0.1:0")) as server, pytest.MonkeyPatch.context() as patch:
         patch.setattr("edgesdk.portal.programs.check_sandbox", lambda: None)
+        patch.setattr(jobs, "delete", lambda job: None)  # every account asks for the same job
         server.start()
         with httpx.Client(base_url=server.url, timeout=60) as client:
             made = Site(parts, app, client)

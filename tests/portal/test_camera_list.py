@@ -9,7 +9,7 @@ from edgesdk.errors import PortalError
 from edgesdk.portal.camera_list import read_camera_list
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
 def test_a_table_is_understood_by_its_column_names(encoding: str) -> None:
     text = (
         "sep=;\n\nTitle;Latitude;Longitude;Stream URL;City\n"
@@ -33,12 +33,13 @@ def test_cam2s_own_columns_make_an_address() -> None:
 
 
 def test_the_column_of_the_addresses_may_be_named() -> None:
-    table = b"Kamera;Bild\nTor;http://cameras.example/1\n"
-    unclear = read_camera_list(table)
+    table = b"Kamera;Bild;Alt\nTor;http://cameras.example/1;http://cameras.example/2\n"
+    assert read_camera_list(table).columns == {"uri": "Bild", "name": "Kamera"}
+    (camera,) = read_camera_list(table, columns={"uri": "Alt", "name": None}).cameras
+    assert (camera.uri, camera.name) == ("http://cameras.example/2", "cameras.example")
+    unclear = read_camera_list(b"Kamera;Bild\nTor;1\n")
     assert (unclear.columns, unclear.cameras) == ({"uri": ""}, [])
     assert "columns: Kamera, Bild" in unclear.mistakes[0]
-    (camera,) = read_camera_list(table, columns={"uri": "Bild"}).cameras
-    assert camera.uri == "http://cameras.example/1"
 
 
 @pytest.mark.parametrize("coordinates", [[13.4, 52.5], [[13.4, 52.5], [13.5, 52.6]]])
@@ -115,9 +116,10 @@ def test_an_admin_may_name_what_is_on_the_machine_itself() -> None:
         (b"[1, 2", "cannot be read"),
         (b'{"a": 1}', "no list of cameras"),
         (b"url," * 1000, "1001 columns"),
-        (b"\xff\xfe\x00binary", "not a text file"),
+        (b"\x89PNG\r\n\x1a\n\x00\x00\x00\rIHDR", "not a text file"),
         (b"PK\x03\x04\x14\0a spreadsheet", "spreadsheet as CSV"),
-        ("name,url\n".encode("utf-16-le"), "spreadsheet as CSV"),
+        (b"<!DOCTYPE html><html></html>", "web page"),
+        (b'<!DOCTYPE kml [<!ENTITY a "b">]><kml>&a;</kml>', "declares entities"),
         (b'name,url\na,b\nc,"' + b"d\n" * 99999, "line 3: .* quotation mark"),
     ],
 )

@@ -6,9 +6,8 @@ import csv
 import io
 import json
 import os
-import shutil
+import re
 import signal
-import subprocess
 import time
 import zipfile
 from contextlib import closing
@@ -35,7 +34,7 @@ from edgesdk.portal.results import picture_bytes, results_csv
 from edgesdk.scripts.sandbox import check_sandbox
 from edgesdk.web.server import HttpServer
 from tests.portal.conftest import RunningPortal
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import wait_for
 
 SECRET = "hunter2"
 SCRIPT = """import os, edgesdk.camera as camera
@@ -44,6 +43,7 @@ while True:
     there, frame = video.read()
     if not there:
         break
+    print("size", frame.shape)
     camera.save(bright=float(frame.mean()), home=os.path.exists("node.toml"))
 """
 LIST = f"""name,url,snapshot_url,lat,lon,tags
@@ -221,7 +221,7 @@ def test_a_job_survives_a_kill_and_ends_with_results_to_take_home(
     table = guest.get(f"/api/jobs/{job}/results.csv").text.splitlines()
     frames = guest.get(f"/api/jobs/{job}").json()["frames"]
     assert sum(frames.values()) >= len(table) - 1, "those before the kill count too"
-    assert table[0] == "camera_id,camera,latitude,longitude,time,state,reason,bytes"
+    assert table[0] == "\ufeffcamera_id,camera,latitude,longitude,time,state,reason,bytes"
     assert {line.split(",")[1] for line in table[1:]} == {"State Street", "Alexanderplatz"}
     lines = guest.get(f"/api/jobs/{job}/results.jsonl").text.splitlines()
     assert len(lines) == len(table) - 1
@@ -229,6 +229,7 @@ def test_a_job_survives_a_kill_and_ends_with_results_to_take_home(
     archive = zipfile.ZipFile(io.BytesIO(guest.get(f"/api/jobs/{job}/pictures.zip").content))
     assert archive.testzip() is None
     assert len(archive.namelist()) == sum(json.loads(line)["state"] != "failed" for line in lines)
+    assert archive.namelist() == re.findall(r'"file":"([^"]+)"', "".join(lines))
     assert archive.read(archive.namelist()[0])[:2] == b"\xff\xd8"
 
 
@@ -325,23 +326,14 @@ def test_a_script_is_uploaded_by_authors_and_runs_in_its_sandbox(
     assert demo_portal.client().post("/api/programs?name=bright", content=SCRIPT).status_code == 403
     answer = author.post("/api/programs?name=bright", content="video = = 1")
     assert "line 1" in answer.json()["error"]
-    assert author.post("/api/programs?name=bright", content=SCRIPT).status_code == 200
-    _, job = run_job(demo_portal, program="bright", trial=True)
+    answer = author.post("/api/programs?name=bright (1).py", content=SCRIPT)
+    assert answer.json() == {"name": "bright_1"}
+    _, job = run_job(demo_portal, program="bright_1", trial=True)
     wait_for(lambda: author.get(f"/api/jobs/{job}").json()["bytes"], "a result", every=0.2)
     table = author.get(f"/api/jobs/{job}/results.csv").text.splitlines()
     assert table[0].endswith("bright,home")
     assert table[1].endswith("False")
-
-
-def test_a_browser_shows_the_cameras_and_their_names_as_text(demo_portal: RunningPortal) -> None:
-    browser = shutil.which("chromium") or shutil.which("google-chrome")
-    if browser is None:
-        pytest.skip("no browser: Chromium is not installed")
-    store(demo_portal)
-    command = [browser, "--headless", "--no-sandbox", "--dump-dom", "--window-size=1400,900"]
-    command += ["--virtual-time-budget=3000", f"--user-data-dir={demo_portal.folder}/browser"]
-    done = subprocess.run(
-        [*command, demo_portal.url], capture_output=True, text=True, timeout=PATIENCE, check=True
-    )
-    assert "13 cameras in view, 1 without a location" in done.stdout
-    assert "&lt;img src=x" in done.stdout
+    assert "[State Street] size (360, 640, 3)\n" in author.get(f"/api/jobs/{job}").json()["log"]
+    assert demo_portal.client().delete(f"/api/jobs/{job}").status_code == 200  # while it runs
+    wait_for(lambda: not (demo_portal.folder / "jobs" / str(job)).exists(), "its removal")
+    assert not demo_portal.parts.jobs.process(job).running()

@@ -2,7 +2,10 @@
 
 export async function ask(path, { method = "GET", body, signal } = {}) {
   const raw = body instanceof Blob || body === undefined;
-  const answer = await fetch(`/api/${path}`, { method, signal, body: raw ? body : JSON.stringify(body) });
+  const answer = await fetch(`/api/${path}`, { method, signal, body: raw ? body : JSON.stringify(body) }).catch((error) => {
+    if (error.name === "AbortError") throw error;
+    throw new Error(body instanceof File ? "The upload failed: if the file has changed, choose it again" : "The portal cannot be reached");
+  });
   if (answer.status === 401) location.assign("/login");
   const binary = answer.headers.get("content-type") === "application/octet-stream";
   const found = binary ? await answer.arrayBuffer() : await answer.json();
@@ -26,6 +29,29 @@ export function make(tag, fields = {}, ...children) {
 }
 
 export const byId = (id) => document.getElementById(id);
+
+export function fill(select, values) {
+  select.append(...values.map(([value, text]) => make("option", { value: String(value), text })));
+}
+
+// Asks before an action that cannot be undone, and returns whether the user agreed.
+export function confirmed(question, consequences, action = "Delete") {
+  const buttons = make("form", { method: "dialog", className: "row" },
+    make("button", { text: "Cancel", autofocus: true }), make("button", { className: "main danger", value: "yes", text: action }));
+  const dialog = make("dialog", { id: "confirm", role: "alertdialog", "aria-label": question },
+    make("div", { className: "inside" }, make("h2", { text: question }), make("p", { text: consequences }), buttons));
+  document.body.append(dialog);
+  dialog.showModal();
+  return new Promise((resolve) => {
+    dialog.addEventListener("close", () => {
+      document.body.append(byId("told")); // tell() may have moved it into the dialog
+      dialog.remove();
+      resolve(dialog.returnValue === "yes");
+    });
+  });
+}
+
+export const title = (name) => name.replaceAll("_", " ").replace(/^./, (letter) => letter.toUpperCase());
 
 const whole = new Intl.NumberFormat("en");
 const few = new Intl.NumberFormat("en", { maximumFractionDigits: 3 });
@@ -56,6 +82,7 @@ export function tell(words, bad = false) {
 export const trying = (work) => async (event) => {
   event?.preventDefault?.();
   const button = event?.submitter ?? event?.currentTarget;
+  const focused = button === document.activeElement;
   if (button?.tagName === "BUTTON") button.disabled = true;
   try {
     await work(event);
@@ -63,6 +90,7 @@ export const trying = (work) => async (event) => {
     if (error.name !== "AbortError") tell(error.message, true);
   } finally {
     if (button?.tagName === "BUTTON") button.disabled = false;
+    if (focused && document.activeElement === document.body) button.focus(); // disabling it took the focus
   }
 };
 

@@ -1,12 +1,12 @@
 // The job list, and the page of one job: status, latest results and downloads.
 
-import { ask, begin, byId, cameras, clock, dollars, duration, make, number, picture, post, trying } from "/page/common.js";
+import { ask, begin, byId, cameras, clock, confirmed, dollars, duration, make, number, picture, post, title, trying } from "/page/common.js";
 
 const id = location.pathname.split("/")[2];
 const states = { running: "good", done: "good", failed: "bad" };
 const active = (job) => ["starting", "running", "stopping"].includes(job.state);
-const title = (name) => name.replaceAll("_", " ").replace(/^./, (letter) => letter.toUpperCase());
 let portal = null;
+let refresh = 0;
 
 function pill(box, state) {
   box.textContent = state;
@@ -99,7 +99,8 @@ async function showOne() {
     byId(name).href = `/api/jobs/${id}/${file}`;
   }
   byId("zip").hidden = !job.shown.some((camera) => camera.pictures.length);
-  byId("stop").hidden = !active(job) || !portal.may("runner");
+  byId("stop").hidden = !active(job) || !job.may_change;
+  byId("delete").hidden = !job.may_change;
   byId("again").hidden = active(job) || !portal.may("runner");
   const troubled = job.shown.filter((camera) => camera.reason);
   byId("failing").hidden = !troubled.length;
@@ -113,10 +114,26 @@ async function showOne() {
   }
   if (job.series) chart(job.series);
   byId("log").hidden = !job.log;
-  byId("log").querySelector("pre").textContent = job.log ?? "";
-  if (active(job)) setTimeout(trying(showOne), 1000);
+  showLog(job.log);
+  if (active(job)) refresh = setTimeout(trying(showOne), 1000);
 }
 
+// Follows the end of the log, unless the user has scrolled up.
+function showLog(text) {
+  const log = byId("log").querySelector("pre");
+  if (log.textContent === text) return;
+  const atEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 20;
+  log.textContent = text;
+  if (atEnd) log.scrollTop = log.scrollHeight;
+}
+
+byId("delete").addEventListener("click", trying(async () => {
+  const consequences = "Its results and images are deleted, and it is stopped if it is running. Its cost still counts towards spending limits.";
+  if (!(await confirmed(`Delete job ${id}?`, consequences))) return;
+  clearTimeout(refresh);
+  await ask(`jobs/${id}`, { method: "DELETE" });
+  location.assign("/jobs");
+}));
 byId("stop").addEventListener("click", trying(async () => { await post(`jobs/${id}/stop`); }));
 byId("again").addEventListener("click", () => location.assign(`/?again=${id}`));
 

@@ -1,63 +1,58 @@
-// The settings page: camera import, scripts, accounts, owners and the user's API token.
+// The settings page: camera lists, scripts, the map's tiles, accounts, owners and the user's API token.
 
-import { ask, begin, byId, cameras, make, number, post, tell, trying } from "/page/common.js";
+import { ask, begin, byId, cameras, confirmed, make, number, post, tell, title, trying } from "/page/common.js";
+import { hideAdminOptions, setUpImport } from "/page/import.js";
 
-const form = byId("source");
-const columns = new Map(); // manual mapping from field to the list's column
+const OPENSTREETMAP = { url: "https://tile.openstreetmap.org/{z}/{x}/{y}.png", attribution: "© OpenStreetMap contributors" };
 
-function send(store) {
-  const fields = new FormData(form);
-  const query = new URLSearchParams({ source: fields.get("source") });
-  if (store) query.set("store", "1");
-  for (const [name, own] of columns) query.set(`column.${name}`, own);
-  const kind = fields.get("kind");
-  if (kind === "file" ? !fields.get("file").size : kind === "url" && !fields.get("url")) throw new Error(`choose ${kind === "file" ? "a file" : "a URL"} first`);
-  if (kind === "url") query.set("url", fields.get("url"));
-  if (kind === "onvif") query.set("onvif", "1");
-  const body = { file: fields.get("file"), onvif: { user: fields.get("user"), password: fields.get("password") } }[kind];
-  return ask(`imports?${query}`, { method: "POST", body });
+// Shows everything that depends on the stored lists and scripts.
+async function refresh() {
+  const portal = await begin();
+  const rows = Object.entries(portal.sources).map(([source, count]) => {
+    const remove = make("button", { type: "button", className: "danger", text: "Delete", "aria-label": `Delete the list ${source}`, on: { click: trying(() => deleteList(source, count)) } });
+    return make("tr", {}, make("td", { text: source }), make("td", { text: number(count) }), make("td", {}, remove));
+  });
+  byId("lists").hidden = !rows.length || !portal.may("author");
+  byId("lists").querySelector("tbody").replaceChildren(...rows);
+  byId("list-names").replaceChildren(...Object.keys(portal.sources).map((name) => new Option(name)));
+  if (portal.may("admin")) await showAccounts();
+  return portal;
 }
 
-form.elements.kind.addEventListener("change", () => {
-  for (const part of form.querySelectorAll("[data-kind]")) part.hidden = part.dataset.kind !== form.elements.kind.value;
-});
-
-async function look() {
-  const found = await send(false);
-  const box = byId("preview");
-  box.hidden = false;
-  const { new: fresh, known, gone } = found.would;
-  box.querySelector(".verdict").textContent = `${cameras(found.cameras)} can be imported: ${number(fresh)} new, ${number(known)} existing, ${number(gone)} to be removed. ${number(found.mistakes_in_all)} error${found.mistakes_in_all === 1 ? "" : "s"}${found.mistakes_in_all ? "; these rows are skipped:" : "."}`;
-  box.querySelector(".mistakes").replaceChildren(...found.mistakes.map((text) => make("li", { text })));
-  const names = ["row", "name", "place", "country", "lat", "lon", "tags"];
-  box.querySelector("thead").replaceChildren(make("tr", {}, ...names.map((text) => make("th", { text }))));
-  box.querySelector("tbody").replaceChildren(...found.preview.map((row) => make("tr", {}, ...names.map((name) => make("td", { text: String(row[name] ?? "") })))));
-  box.querySelector(".columns div").replaceChildren(...Object.entries(found.columns).map(([name, own]) => {
-    const field = make("input", { value: own, on: { change: () => { columns.set(name, field.value); trying(look)(); } } });
-    return make("label", {}, name, field);
-  }));
-  box.querySelector(".columns").open ||= !found.cameras;
-  byId("store").textContent = `Import ${cameras(found.cameras)}`;
-  byId("store").disabled = !found.cameras;
+async function deleteList(source, count) {
+  if (!(await confirmed(`Delete the list ${source}?`, `This deletes ${cameras(count)} with all edits. Finished jobs keep their results.`))) return;
+  const { deleted } = await ask(`imports?${new URLSearchParams({ source })}`, { method: "DELETE" });
+  tell(`Deleted ${cameras(deleted)}`);
+  await refresh();
 }
 
-form.elements.file.addEventListener("change", () => {
-  columns.clear();
-  const name = form.elements.file.files[0]?.name.replace(/\.\w+$/, "");
-  if (name) form.elements.source.value ||= name;
-});
-form.addEventListener("submit", trying(look));
-byId("store").addEventListener("click", trying(async () => {
-  const { stored } = await send(true);
-  tell(`Imported: ${number(stored.new)} new, ${number(stored.changed)} changed, ${number(stored.gone)} removed`);
-  byId("preview").hidden = true;
+// ---- the map's tiles
+
+const tiles = byId("tiles").elements;
+
+function showTiles(kind, { url, attribution }) {
+  tiles.kind.value = kind;
+  tiles.url.value = url;
+  tiles.attribution.value = attribution;
+  for (const field of [tiles.url, tiles.attribution]) {
+    field.parentElement.hidden = kind !== "custom";
+    field.required = kind === "custom";
+  }
+}
+
+tiles.kind.addEventListener("change", () => showTiles(tiles.kind.value, tiles.kind.value === "osm" ? OPENSTREETMAP : { url: "", attribution: "" }));
+byId("tiles").addEventListener("submit", trying(async () => {
+  await post("tiles", { url: tiles.url.value.trim(), attribution: tiles.attribution.value });
+  tell("Saved the map's background");
 }));
+
+// ---- scripts
 
 byId("upload").addEventListener("submit", trying(async () => {
   const file = new FormData(byId("upload")).get("file");
-  const name = file.name.replace(/\.py$/, "");
-  await ask(`programs?${new URLSearchParams({ name })}`, { method: "POST", body: file });
-  tell(`${name} is now available for new jobs`);
+  const { name } = await ask(`programs?${new URLSearchParams({ name: file.name })}`, { method: "POST", body: file });
+  tell(`${title(name)} is now available for new jobs`);
+  await refresh();
 }));
 
 // ---- accounts
@@ -89,8 +84,8 @@ async function showAccounts() {
       await showAccounts();
     }) } }) : null;
     const link = make("button", { type: "button", text: "New link", on: { click: trying(async () => linkFor(user.name, (await post(`users/${user.id}/invitation`)).invitation)) } });
-    const remove = make("button", { type: "button", text: "Remove", on: { click: trying(async () => {
-      if (!confirm(`Remove ${user.name}? The account's jobs are not deleted.`)) return;
+    const remove = make("button", { type: "button", className: "danger", text: "Remove", on: { click: trying(async () => {
+      if (!(await confirmed(`Remove ${user.name}?`, "The account's jobs are not deleted.", "Remove"))) return;
       await ask(`users/${user.id}`, { method: "DELETE" });
       await showAccounts();
     }) } });
@@ -140,11 +135,14 @@ byId("out").addEventListener("click", trying(async () => {
   location.assign("/login");
 }));
 
+setUpImport(refresh);
 trying(async () => {
-  const portal = await begin();
+  const portal = await refresh();
+  if (!portal.may("admin")) hideAdminOptions();
+  const { url } = portal.tiles;
+  showTiles({ "": "outline", [OPENSTREETMAP.url]: "osm" }[url] ?? "custom", portal.tiles);
   byId("own").querySelector("h2").textContent = `${portal.user.name}, ${portal.user.role}`;
   for (const button of ["token", "revoke", "out"]) byId(button).hidden = portal.user.id === null;
   byId("import").hidden = byId("scripts").hidden = !portal.may("author");
-  byId("accounts").hidden = !portal.may("admin");
-  if (portal.may("admin")) await showAccounts();
+  byId("accounts").hidden = byId("background").hidden = !portal.may("admin");
 })();

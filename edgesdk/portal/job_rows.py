@@ -1,0 +1,39 @@
+"""The states of a job's database row, and its description for the API."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from typing import Any
+
+__all__ = ["ACTIVE", "KEPT_S", "described"]
+
+ACTIVE = ("starting", "running", "stopping")
+"""States of a job whose process should be running or is stopping."""
+
+KEPT_S = 30 * 86400.0
+"""The retention of results, and the period of spending limits."""
+
+
+def described(row: sqlite3.Row) -> dict[str, Any]:
+    """Returns the summary of a job for the API."""
+    names = (
+        "id",
+        "program",
+        "fps",
+        "seconds",
+        "state",
+        "reason",
+        "created",
+        "started",
+        "ended",
+        "owner",
+        "rented_usd",
+    )
+    return {
+        **{name: row[name] for name in names},
+        "trial": bool(row["trial"]),
+        "on_nodes": bool(row["on_nodes"]),
+        "cameras": len(json.loads(row["cameras"])),
+        "kept_until": row["ended"] and row["ended"] + KEPT_S,
+    }

@@ -1,0 +1,92 @@
+"""Decodes a list whose character encoding is not known."""
+
+from __future__ import annotations
+
+import codecs
+import itertools
+import re
+
+from edgesdk.errors import PortalError
+
+ENCODINGS = {
+    "utf-8": "Unicode (UTF-8)",
+    "utf-16": "Unicode (UTF-16)",
+    "cp1252": "Western European (Windows-1252)",
+    "cp1250": "Central European (Windows-1250)",
+    "cp1251": "Cyrillic (Windows-1251)",
+    "cp1253": "Greek (Windows-1253)",
+    "cp1254": "Turkish (Windows-1254)",
+    "cp1255": "Hebrew (Windows-1255)",
+    "cp1256": "Arabic (Windows-1256)",
+    "cp1257": "Baltic (Windows-1257)",
+    "cp1258": "Vietnamese (Windows-1258)",
+    "cp874": "Thai (Windows-874)",
+    "cp932": "Japanese (Shift JIS)",
+    "gb18030": "Simplified Chinese (GB 18030)",
+    "cp950": "Traditional Chinese (Big5)",
+    "cp949": "Korean (Windows-949)",
+    "cp850": "Western European (DOS)",
+    "mac-roman": "Western European (Macintosh)",
+}
+"""The encodings that the import form offers, by Python's name."""
+
+_MARKS = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_DECLARED = re.compile(rb"""\s*<\?xml[^>]{0,100}encoding=["']([\w-]{1,30})""")
+_NOT_ASCII = re.compile(rb'[\x80-\xff][^,;\t\r\n"<]{0,80}')
+_CELL_START = re.compile(rb'[^,;\t\r\n">\x80-\xff]*\Z')
+
+
+def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
+    """Returns the text, its encoding, and whether that is a guess. Raises PortalError."""
+    guessed = False
+    encoding = encoding or _evident(data)
+    if not encoding:
+        try:
+            return _checked(data.decode()), "utf-8", False
+        except UnicodeDecodeError:
+            encoding, guessed = _guess(data), True
+    try:
+        text = data.decode(encoding, errors="replace")
+    except (LookupError, ValueError):
+        known = ", ".join(ENCODINGS)
+        raise PortalError(f"unknown encoding {encoding[:30]!r}: expected one of {known}") from None
+    return _checked(text), codecs.lookup(encoding).name, guessed
+
+
+def _checked(text: str) -> str:
+    text = text.lstrip("\ufeff").rstrip("\0\x1a")
+    if "\0" in text:
+        raise PortalError("this is not a text file: save a spreadsheet as CSV or xlsx")
+    return text
+
+
+def _evident(data: bytes) -> str:
+    """Returns the encoding that a byte order mark, the zeros of UTF-16 or XML itself states."""
+    for mark, encoding in _MARKS:
+        if data.startswith(mark):
+            return encoding
+    even, odd = data[:400:2].count(0), data[1:400:2].count(0)
+    if max(even, odd) > min(len(data), 400) / 4:
+        return "utf-16-le" if odd > even else "utf-16-be"
+    declared = _DECLARED.match(data)
+    if declared and not declared[1].lower().startswith(b"utf"):
+        return declared[1].decode()
+    return ""
+
+
+def _guess(data: bytes) -> str:
+    import chardet
+
+    # Only the cells that are not ASCII: addresses and numbers would dilute the statistics.
+    cells = []
+    for found in itertools.islice(_NOT_ASCII.finditer(data), 300):
+        start = _CELL_START.search(data[max(0, found.start() - 30) : found.start()])
+        cells.append((start[0] if start else b"") + found[0])
+    legacy = [name for name in ENCODINGS if not name.startswith("utf")]
+    guess = chardet.detect(b"\n".join(cells), include_encodings=legacy, no_match_encoding="cp1252")
+    return guess["encoding"] or "cp1252"

@@ -1,0 +1,140 @@
+"""Interprets single cells: addresses, numbers and positions."""
+
+from __future__ import annotations
+
+import html
+import math
+import re
+
+_NO_VALUE = frozenset(
+    ["", "-", "--", "\u2013", "\u2014", "?", "n/a", "#n/a", "na", "nan", "null", "none", "unknown"]
+) | {"not reported", "<null>", "point empty"}
+
+_ABSOLUTE = re.compile(r"[a-z][a-z0-9]{1,9}://|(?:file|gst|v4l2|ring|synthetic):(?!\s)", re.I)
+_RELATIVE = re.compile(r"(?:\.{0,2}/[\w/]\S*|[\w./-]+\.(?:jpe?g|png|m3u8)(?:\?\S*)?)\Z", re.I)
+_EMBEDDED = re.compile(r"""(?:https?|rtsps?)://[^\s"'<>]+""", re.I)
+_IMG = re.compile(r"""<img\b[^<>]{0,500}?\bsrc\s*=\s*["']?([^\s"'<>]+)""", re.I)
+_VIDEO = re.compile(
+    r"^(?!http)\w+:|\.(?:m3u8|mpd|mjpe?g|mp4|flv|webm|ts|stream)(?:$|[?#/])|mjpe?g|video\.cgi", re.I
+)
+_IMAGE = re.compile(r"\.(?:jpe?g|png|gif|webp|bmp)(?:$|[?#&;])", re.I)
+_PAGE = re.compile(r"\.(?:s?html?|pdf)(?:$|[?#])|youtube\.com|youtu\.be|/embed/|/#", re.I)
+DECORATION = re.compile(r"(?<![a-z])(?:icon|logo|banner|spacer|pushpin)s?(?![a-z])", re.I)
+"""Matches the names of images that are not a camera's."""
+
+_GROUPED = re.compile(r"[1-9]\d{0,2}(?:[,. '\u2019]\d{3})+(?:[.,]0{1,2})?")
+_UNIT = re.compile(r"\s*(?:px|pixels?|fps|hz|°|deg)\Z", re.I)
+_PART = r"(\d{1,3}(?:[.,]\d+)?)"
+_MINUTES, _SECONDS = "'\u2032\u2019", '"\u2033\u201d'
+_ANGLE = re.compile(
+    rf"([NSEW+-]?) ?{_PART}(?:[°º˚d: ]+(?:{_PART}(?:[{_MINUTES}m: ]+"
+    rf"(?:{_PART}[{_SECONDS}{_MINUTES}]*)?)?)?)? ?([NSEW]?)"
+)
+_REAL = r"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?"
+_WKT = re.compile(rf"(?:SRID=(\d+);)?[A-Z]{{5,18}}(?: ?[ZM]+)?[ (]+({_REAL}) ({_REAL})", re.I)
+_GEOJSON = re.compile(rf"""coordinates["']?: ?[\[( ]+({_REAL}), ?({_REAL})""")
+_BRACKETED = re.compile(r"[(\[]([^()\[\]]+)[)\]]\Z")
+_SEPARATORS = (r" ?[;/|] ?", ", ", ",", r"(?<=[NS]),? ?", r",? (?=[EW])", " ")
+WEB_MERCATOR = ("3857", "102100", "102113", "900913")
+"""The codes of the only projection that is converted to degrees."""
+_EARTH_RADIUS_M = 6378137.0
+
+
+def is_blank(text: str) -> bool:
+    """Returns whether a cell is empty, or a placeholder such as ``N/A``."""
+    return text.lower() in _NO_VALUE
+
+
+def is_address(text: str) -> bool:
+    """Returns whether a cell is an absolute address or the path of an image or stream."""
+    return bool(_ABSOLUTE.match(text) or _RELATIVE.match(text))
+
+
+def addresses_in(text: str) -> list[str]:
+    """Returns the addresses in prose, HTML or a formula, those of ``<img>`` elements first."""
+    found = _IMG.findall(text) + _EMBEDDED.findall(text)
+    plain = (html.unescape(one) if "&amp;" in one else one for one in found)
+    return list(dict.fromkeys(one if "(" in one else one.rstrip(").,") for one in plain))
+
+
+def address_of(text: str) -> str:
+    """Returns the address that a cell is or contains; empty if there is none."""
+    if is_address(text):
+        return text
+    found = addresses_in(text) if "://" in text else []
+    return min(found, key=lambda one: bool(DECORATION.search(one)), default="")
+
+
+def address_kind(address: str) -> str:
+    """Returns ``image``, ``video`` or ``page``; empty if the address does not show its kind."""
+    for kind, pattern in (("page", _PAGE), ("image", _IMAGE), ("video", _VIDEO)):
+        if pattern.search(address):
+            return kind
+    return ""
+
+
+def number(text: str) -> float:
+    """Parses a number with a decimal point or comma, and perhaps a unit; NaN if there is none."""
+    try:
+        return float(text)
+    except ValueError:
+        text = _UNIT.sub("", text).replace("\u2212", "-").replace(",", ".").lstrip("'")
+    try:
+        return float(text)
+    except ValueError:
+        return math.nan
+
+
+def whole_number(text: str) -> float:
+    """Parses a count, in which ``1,280`` and ``1.280`` can only be thousands."""
+    text = _UNIT.sub("", text)
+    if _GROUPED.fullmatch(text):
+        return float(re.sub(r"[.,]0{1,2}\Z|\D", "", text))
+    return number(text)
+
+
+def degrees(text: str, hemispheres: str = "NSEW") -> float:
+    """Parses decimal degrees, or degrees, minutes and seconds; NaN if *text* is neither."""
+    value = number(text)
+    if not math.isnan(value):
+        return value
+    found = _ANGLE.fullmatch(text.replace("\u2212", "-"))
+    if not found:
+        return math.nan
+    before, *parts, after = found.groups()
+    whole, minutes, seconds = (number(part or "0") for part in parts)
+    if minutes >= 60 or seconds >= 60 or (after or before).strip("+-") not in hemispheres:
+        return math.nan
+    sign = -1 if {before, after} & {"-", "S", "W"} else 1
+    return sign * round(whole + minutes / 60 + seconds / 3600, 7)
+
+
+def geometry(text: str) -> tuple[float, float] | None:
+    """Returns latitude and longitude of the first point of a WKT or GeoJSON geometry."""
+    if found := _WKT.match(text) if "(" in text else None:
+        x, y = float(found[2]), float(found[3])
+        return from_web_mercator(x, y) if found[1] in WEB_MERCATOR else (y, x)
+    if found := _GEOJSON.search(text):
+        return float(found[2]), float(found[1])
+    return None
+
+
+def pair(text: str) -> tuple[float, float] | None:
+    """Returns the two coordinates of a cell such as ``(41.5, -93.5)``, in the order written."""
+    if found := _BRACKETED.search(text[-100:]):  # Socrata puts the street address before them
+        text = found[1].strip()
+    if len(text) > 100 or re.fullmatch(r"-?\d+,\d+", text):  # one number with a decimal comma
+        return None
+    for separator in _SEPARATORS:
+        parts = re.split(separator, text)
+        if len(parts) == 2:
+            first, second = degrees(parts[0].strip()), degrees(parts[1].strip())
+            if not math.isnan(first + second):
+                return first, second
+    return None
+
+
+def from_web_mercator(x: float, y: float) -> tuple[float, float]:
+    """Returns latitude and longitude of a point in metres."""
+    lat = math.atan(math.sinh(max(-20.0, min(20.0, y / _EARTH_RADIUS_M))))
+    return round(math.degrees(lat), 7), round(math.degrees(x / _EARTH_RADIUS_M), 7)

@@ -1,0 +1,78 @@
+// The form for a new job, with its estimate of capacity and cost.
+
+import { ask, byId, cameras, dollars, duration, fill, make, number, post, title, trying } from "/page/common.js";
+
+const jobDialog = byId("job");
+const form = byId("new");
+const rates = [[0.01, "1 per 100 s"], [0.1, "1 per 10 s"], [0.2, "1 per 5 s"], [0.5, "1 per 2 s"], [1, "1 per second"], [2, "2 per second"], [5, "5 per second"], [10, "10 per second"]];
+const times = [60, 600, 3600, 6 * 3600, 86400, 7 * 86400];
+let wanted = [];
+
+export function newJob(ids) {
+  wanted = ids;
+  byId("job-name").textContent = `Analyse ${cameras(ids.length)}`;
+  jobDialog.showModal();
+  form.querySelector("input:checked")?.focus();
+  price();
+}
+
+function job(trial = false) {
+  const fields = new FormData(form);
+  return { program: fields.get("program"), cameras: wanted, fps: Number(fields.get("fps")), seconds: Number(fields.get("seconds")), trial };
+}
+
+let priced = 0;
+const price = trying(async () => {
+  const mine = (priced += 1);
+  const box = byId("price");
+  const cost = await post("estimates", job());
+  if (mine !== priced) return;
+  const needs = `The job needs ${number(cost.cores)} cores and ${number(cost.memory)} GB; ${number(cost.free_cores)} cores are free on this machine${cost.node_cores ? `, ${number(cost.node_cores)} on the cluster's nodes` : ""}.`;
+  const basis = cost.measured ? "Based on an earlier run." : "This is an estimate: try the program on one camera to measure it.";
+  const machines = cost.machines && `${Object.entries(cost.machines).map(([type, count]) => `${count} × ${type}`).join(", ")} for ${dollars(cost.usd_per_hour)} per hour`;
+  const rented = machines && `${machines}, ${dollars(cost.usd)} in total`;
+  byId("start").disabled = cost.place === "nowhere";
+  if (cost.place === "rented") {
+    box.replaceChildren(make("b", { text: `${dollars(cost.usd)} at most, for cloud instances` }), make("p", { className: "quiet", text: `${needs} ${basis} It uses ${machines}. Each started hour is billed, and the total allows for one replacement instance.` }));
+  } else if (cost.place !== "nowhere") {
+    const where = cost.place === "here" ? "this machine" : "the cluster's nodes";
+    box.replaceChildren(make("b", { text: `$0: it runs on ${where}` }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
+    if (rented) box.append(make("p", { className: "quiet", text: `In the cloud, it would need ${rented}.` }));
+  } else {
+    box.replaceChildren(make("b", { text: "Not enough capacity" }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
+    if (rented) box.append(make("p", { text: `In the cloud, it would need ${rented} (${cost.prices}).` }));
+  }
+  if (["here", "nodes"].includes(cost.place)) return;
+  const slower = rates.findLast(([fps]) => fps <= cost.most_fps);
+  if (slower) box.append(make("button", { type: "button", text: `Use ${slower[1]}, which fits on this machine`, on: { click: () => { form.elements.fps.value = slower[0]; price(); } } }));
+});
+
+const start = (trial) => trying(async () => {
+  const { id } = await post("jobs", job(trial));
+  location.assign(`/jobs/${id}`);
+});
+
+export function setUpJobForm(programs) {
+  fill(form.elements.fps, rates);
+  fill(form.elements.seconds, times.map((seconds) => [seconds, duration(seconds)]));
+  form.elements.fps.value = 1;
+  byId("programs").append(...programs.map(({ name, words }, index) => make("label", {},
+    make("input", { type: "radio", name: "program", value: name, checked: index === 0 }),
+    make("span", {}, make("b", { text: title(name) }), make("span", { className: "quiet", text: words })))));
+  form.addEventListener("change", () => price());
+  form.addEventListener("submit", start(false));
+  byId("try").addEventListener("click", start(true));
+}
+
+// Opens the form for a new job with the settings of an earlier one. After a trial, it is for the
+// *selected* cameras.
+export async function repeatJob(id, selected) {
+  const before = await ask(`jobs/${id}`);
+  const choices = form.elements;
+  choices.program.value = before.program;
+  for (const name of before.trial ? ["fps"] : ["fps", "seconds"]) {
+    if (![...choices[name].options].some((option) => Number(option.value) === before[name])) fill(choices[name], [[before[name], name === "fps" ? `${before[name]} per second` : duration(before[name])]]);
+    choices[name].value = before[name];
+  }
+  newJob(before.trial && selected.length ? selected : before.camera_ids);
+}

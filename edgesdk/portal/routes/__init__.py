@@ -1,0 +1,1 @@
+"""The handlers of the portal's HTTP API, one module per subject."""
