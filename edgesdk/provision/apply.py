@@ -102,6 +102,7 @@ def apply_plan(
         )
         manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, tell)
         if isinstance(machines, WatchedProvider):
+            machines.check_applications({stream.app for stream in run.streams})
             applied = _AppliedPlan(folder / "applied.sha256", run)
             manage = partial(
                 manage, changed=machines.changed, resume=applied.is_same, on_settled=applied.save

@@ -217,8 +217,8 @@ class FleetController:
         silent = self.observer.look(
             self.machines, hosts, now_s, also=self._silent, guests=guests, fresh_s=fresh_s
         )
-        self._replace_leaving(hosts, now_s)
         self._note_losses(hosts, now_s)
+        self._replace_leaving(hosts, now_s)
         if not self.provider.owns:
             self._welcome(hosts, silent, now_s)
         self.fleet.observe(now_s, self.observer.measured)

@@ -8,7 +8,7 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -191,6 +191,16 @@ class KubernetesJobs:
             self._leases.release(host)
         if host is not None or machine in self._created:  # never another fleet's Job
             self._delete(machine)
+
+    def check_applications(self, addresses: Iterable[str]) -> None:
+        scripts = sorted(Path(one).name for one in addresses if one.endswith(":script"))
+        if scripts and not all(one.allows_scripts() for one in self._templates.values()):
+            raise UsageError(
+                f"{scripts[0]}: scripts run in a sandbox only, which the pods' default seccomp "
+                "profile forbids. Copy deploy/seccomp/edgesdk-scripts.json into the kubelet's "
+                "seccomp folder on each node, and name it in the chart's value seccompProfile, or "
+                "as seccomp_profile in --kubernetes FILE"
+            )
 
     def wait_until_stopped(self, within_s: float) -> bool:
         end = time.monotonic() + within_s

@@ -53,6 +53,8 @@ class KubernetesSettings(msgspec.Struct, frozen=True, kw_only=True):
         lease_seconds: An agent exits after this long without its manager.
         grace_seconds: The time that a deleted or evicted pod has to hand over its streams.
         start_seconds: A pod may be pending for this long, such as for the node autoscaler.
+        seccomp_profile: A profile in the kubelet's ``seccomp`` folder, instead of the runtime's
+            default. Scripts need one.
         labels: Added to the Jobs and pods.
         pod: Fields of the PodSpec, such as ``imagePullSecrets`` and ``volumes``. Tables are merged
             with the defaults, and lists are appended to them.
@@ -68,6 +70,7 @@ class KubernetesSettings(msgspec.Struct, frozen=True, kw_only=True):
     lease_seconds: _Seconds = 900
     grace_seconds: _Seconds = 120
     start_seconds: _Seconds = 1800
+    seccomp_profile: str = ""
     labels: dict[str, str] = {}
     pod: Document = {}
     container: Document = {}
@@ -146,6 +149,12 @@ class MachineTemplate:
         """Returns a hash that changes when running pods must be replaced."""
         facts = self._pod(""), self._config("")
         return hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()[:16]
+
+    def allows_scripts(self) -> bool:
+        """Returns whether the agent's seccomp profile may let bubblewrap create namespaces."""
+        pod = self._pod("")["spec"]
+        context = pod["securityContext"] | pod["containers"][0]["securityContext"]
+        return bool(context["seccompProfile"]["type"] != "RuntimeDefault")
 
     def job(self, name: str, owner: Document | None = None) -> Document:
         """Returns the Job. It ends by itself unless its deadline is lifted once its agent runs."""
@@ -253,6 +262,9 @@ class MachineTemplate:
             "cluster-autoscaler.kubernetes.io/safe-to-evict": "true",
         }
         shm = {"medium": "Memory", "sizeLimit": str(self.shape.shm_bytes)}
+        seccomp = {"type": "RuntimeDefault"}
+        if profile := self.settings.seccomp_profile:
+            seccomp = {"type": "Localhost", "localhostProfile": profile}
         spec = {
             "restartPolicy": "Never",
             "terminationGracePeriodSeconds": self.settings.grace_seconds,
@@ -263,7 +275,7 @@ class MachineTemplate:
                 "runAsUser": _USER,
                 "runAsGroup": _USER,
                 "fsGroup": _USER,
-                "seccompProfile": {"type": "RuntimeDefault"},
+                "seccompProfile": seccomp,
             },
             "containers": [self._container()],
             "volumes": [

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, runtime_checkable
 
@@ -76,6 +76,9 @@ class WatchedProvider(Provider, Protocol):
 
     changed: threading.Event
     """Set when a machine changes its state. The caller clears it."""
+
+    def check_applications(self, addresses: Iterable[str]) -> None:
+        """Raises UsageError for an application that cannot run on its machines."""
 
     def wait_until_stopped(self, within_s: float) -> bool:
         """Waits until nothing is left of the stopped machines; False after the timeout."""

@@ -9,6 +9,9 @@ files: {}
 # The spending limit in US dollars. Required if a machine type has a price.
 budget: null
 
+# Scripts need deploy/seccomp/edgesdk-scripts.json in the kubelet's seccomp folder, and its name here.
+seccompProfile: ""
+
 # Added to the manager, the portal and every agent, such as for a volume with your own models.
 env: []
 volumes: []
@@ -33,6 +36,9 @@ agents:
 
 portal:
   enabled: false
+  # [machines] tables as in a plan file. Jobs that do not fit in the portal's pod run as agent pods.
+  machines: ""
+  budget: null  # US dollars per 30 days; required if one of these types has a price
   args: []  # further options of `edgesdk portal`
   storage: {size: 10Gi, className: null}
   resources:

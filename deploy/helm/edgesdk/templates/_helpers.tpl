@@ -30,6 +30,7 @@ app.kubernetes.io/component: {{ last . }}
   "name" (include "edgesdk.name" .)
   "service" (printf "%s-agents" (include "edgesdk.name" .))
   "labels" (dict "app.kubernetes.io/instance" .Release.Name)
+  "seccomp_profile" .Values.seccompProfile
   "lease_seconds" $agents.leaseSeconds
   "grace_seconds" $agents.graceSeconds
   "start_seconds" $agents.startSeconds
@@ -93,7 +94,11 @@ spec:
         fsGroup: 1000
         # By default every start makes all files readable by the group, and such keys are refused.
         fsGroupChangePolicy: OnRootMismatch
+        {{- if $root.Values.seccompProfile }}
+        seccompProfile: {type: Localhost, localhostProfile: {{ quote $root.Values.seccompProfile }}}
+        {{- else }}
         seccompProfile: {type: RuntimeDefault}
+        {{- end }}
       containers:
         - name: {{ .component }}
           image: {{ include "edgesdk.image" $root | quote }}

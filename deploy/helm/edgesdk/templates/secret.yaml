@@ -6,6 +6,7 @@ metadata:
   labels: {{- include "edgesdk.labels" (list . "manager") | nindent 4 }}
 data:
   fleet.toml: {{ .Values.fleet | b64enc | quote }}
+  machines.toml: {{ .Values.portal.machines | b64enc | quote }}
   kubernetes.json: {{ include "edgesdk.settings" . | b64enc | quote }}
   {{- range $file, $text := .Values.files }}
   {{ quote $file }}: {{ $text | b64enc | quote }}
