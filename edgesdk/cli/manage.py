@@ -17,10 +17,13 @@ from edgesdk.cli.options import (
     Driver,
     Image,
     Json,
+    KeyPair,
     KubernetesFile,
     Namespace,
     Peers,
     Region,
+    SecurityGroups,
+    Subnet,
     WheelAddress,
     duration_option,
 )
@@ -29,6 +32,8 @@ from edgesdk.errors import UsageError
 from edgesdk.planner import Plan, solve
 from edgesdk.provision.apply import FleetRun, apply_plan
 from edgesdk.provision.budget import Account, Budget
+from edgesdk.provision.cloud_driver import usable_driver
+from edgesdk.provision.ec2 import Ec2Access
 from edgesdk.provision.fleet_report import ManageDocument
 from edgesdk.provision.local import LocalProcesses
 from edgesdk.provision.manager import (
@@ -99,11 +104,14 @@ def manage(
     as_json: Json = False,
     namespace: Namespace = None,
     kubernetes: KubernetesFile = None,
+    subnet: Subnet = None,
+    security_group: SecurityGroups = None,
+    key_pair: KeyPair = None,
 ) -> None:
     """Apply a plan: start machines, then monitor, migrate and scale.
 
-    Without --apply, this is a dry run. Cloud credentials are read from EDGESDK_CLOUD_KEY and
-    EDGESDK_CLOUD_SECRET.
+    Without --apply, this is a dry run. Cloud credentials are read from EDGESDK_CLOUD_KEY,
+    EDGESDK_CLOUD_SECRET and EDGESDK_CLOUD_TOKEN, or from the usual AWS variables.
 
     \b
     Example:
@@ -115,6 +123,8 @@ def manage(
         raise UsageError(f"--provider {provider!r}: expected one of {', '.join(_PROVIDERS)}")
     if not period > 0:
         raise UsageError(f"--period is {period:g}; expected seconds above 0")
+    if provider == "cloud":
+        usable_driver(driver)
     problem, given = problem_and_input(file)
     pods = kubernetes_settings(kubernetes, image, namespace) if provider == "kubernetes" else None
     if duration == 0:  # Only terminate an earlier run's instances, even if its programs are gone.
@@ -153,8 +163,9 @@ def manage(
                 source = existing_nodes(operator, problem, peer or [], node or [])
             else:
                 rented = {"cluster_dir": cluster_dir, "image": image, "wheel": wheel}
+                access = Ec2Access.of(subnet, security_group, key_pair)
                 source = cloud_machines(
-                    operator, problem, driver, region, rented, folder, peer or [], duration
+                    operator, problem, driver, region, rented, folder, peer or [], duration, access
                 )
         run = FleetRun(problem, streams, found, list(given.streams), period, duration)
         document = apply_plan(

@@ -131,6 +131,20 @@ KubernetesFile = Annotated[
     Path | None,
     Option("--kubernetes", metavar="FILE", help="Kubernetes provider: settings (TOML or JSON)."),
 ]
+Subnet = Annotated[
+    str | None, Option("--subnet", metavar="ID", help="Cloud provider: subnet of the instances.")
+]
+SecurityGroups = Annotated[
+    list[str] | None,
+    Option(
+        "--security-group",
+        metavar="ID|NAME",
+        help="Cloud provider: a security group that admits port 7440. Repeatable.",
+    ),
+]
+KeyPair = Annotated[
+    str | None, Option("--key-pair", metavar="NAME", help="Cloud provider: key pair for SSH.")
+]
 WheelAddress = Annotated[
     str | None,
     Option(

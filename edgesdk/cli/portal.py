@@ -10,7 +10,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from edgesdk.cli.interrupts import interrupts
-from edgesdk.cli.options import Driver, Image, Peers, Region, WheelAddress
+from edgesdk.cli.options import (
+    Driver,
+    Image,
+    KeyPair,
+    KubernetesFile,
+    Namespace,
+    Peers,
+    Region,
+    SecurityGroups,
+    Subnet,
+    WheelAddress,
+)
 from edgesdk.errors import UsageError
 from edgesdk.portal.rental_options import read_rental
 
@@ -75,7 +86,10 @@ def portal(
         ),
     ] = None,
     provider: Annotated[
-        str, typer.Option(metavar="NAME", help="Source of --machines: cloud, or local for testing.")
+        str,
+        typer.Option(
+            metavar="NAME", help="Source of --machines: kubernetes, cloud, or local for tests."
+        ),
     ] = "cloud",
     driver: Driver = "ec2",
     region: Region = None,
@@ -87,11 +101,16 @@ def portal(
             "--reset", metavar="NAME", help="Print a password reset link for this account."
         ),
     ] = None,
+    namespace: Namespace = None,
+    kubernetes: KubernetesFile = None,
+    subnet: Subnet = None,
+    security_group: SecurityGroups = None,
+    key_pair: KeyPair = None,
 ) -> None:
     """Serve the portal, a website for running jobs on many cameras.
 
     Users select cameras on a map, run programs on them and download the results. Cloud credentials
-    are read from EDGESDK_CLOUD_KEY and EDGESDK_CLOUD_SECRET.
+    are read as by edgesdk manage.
 
     \b
     Example:
@@ -106,6 +125,9 @@ def portal(
 
     demo = folder == _DEMO
     cloud = {"--driver": driver, "--region": region, "--image": image, "--wheel": wheel}
+    cloud |= {"--subnet": subnet, "--security-group": ",".join(security_group or ()) or None}
+    cloud |= {"--key-pair": key_pair, "--namespace": namespace}
+    cloud["--kubernetes"] = None if kubernetes is None else str(kubernetes.absolute())
     with ExitStack() as stack:
         root = Path(folder).absolute()
         if demo:

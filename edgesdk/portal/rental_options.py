@@ -1,8 +1,7 @@
-"""Validates the settings with which the portal launches cloud instances."""
+"""Validates the settings with which the portal launches machines for jobs."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,17 +15,18 @@ if TYPE_CHECKING:
 def read_rental(
     machines: Path, budget: float | None, cloud: Mapping[str, str | None], provider: str
 ) -> Rental:
-    """Reads the machine types and validates the cloud options now, not when a job starts."""
-    from edgesdk.planner.plan_file import read_plan_input
+    """Reads the machine types, and validates the provider's options now, not when a job starts.
+
+    *cloud* holds the options of ``edgesdk manage`` by flag. Raises EdgeError.
+    """
+    from edgesdk.planner.plan_file import problem_of, read_plan_input
     from edgesdk.portal.estimate import assumed, plan_text
     from edgesdk.portal.rented_jobs import Rental
     from edgesdk.provision.budget import Budget
-    from edgesdk.provision.cloud import Wheel, open_driver
     from edgesdk.toml import read_text
 
-    if budget is None:
-        raise UsageError("--machines: machines cost money: set a limit with --budget USD")
-    Budget(budget)  # validates the amount
+    if provider not in ("kubernetes", "cloud", "local"):
+        raise UsageError(f"--provider {provider!r}: expected kubernetes, cloud or local")
     text = read_text(machines, most_mib=1, expected="a TOML file with [machines.NAME]")
     job = plan_text(assumed(""), 1, 1.0)
     given = read_plan_input(f"{text}\n{job}", file=str(machines), form="toml")
@@ -35,16 +35,45 @@ def read_rental(
             f"{machines}: remove [streams]; this file takes only [machines.NAME], and jobs add "
             "the streams"
         )
+    if budget is None:
+        if provider != "kubernetes" or any(kind.microusd for kind in problem_of(given).machines):
+            raise UsageError("--machines: machines cost money: set a limit with --budget USD")
+        budget = 0.0
+    Budget(budget)  # validates the amount
     if provider == "cloud":
-        for option in ("--image", "--wheel"):
-            if cloud[option] is None:
-                raise UsageError(
-                    f"--machines: {option} is missing; add it, or use --provider local"
-                )
-        Wheel.parse(cloud["--wheel"] or "")
-        key, secret = (os.environ.get(f"EDGESDK_CLOUD_{name}", "") for name in ("KEY", "SECRET"))
-        open_driver(cloud["--driver"] or "", key, secret, cloud["--region"])
-    elif provider != "local":
-        raise UsageError(f"--provider {provider!r}: expected cloud or local")
+        _check_cloud(cloud)
+    elif provider == "kubernetes":
+        _check_kubernetes(cloud)
     words = [word for pair in cloud.items() if pair[1] is not None for word in pair]
     return Rental(text, ["--provider", provider, *map(str, words)], budget)
+
+
+def _check_cloud(options: Mapping[str, str | None]) -> None:
+    from edgesdk.provision.cloud_driver import driver_from_environment, usable_driver
+    from edgesdk.provision.cloud_init import Wheel
+
+    usable_driver(options["--driver"] or "")
+    for option in ("--image", "--wheel"):
+        if options[option] is None:
+            raise UsageError(f"--machines: {option} is missing; add it, or use --provider local")
+    Wheel.parse_all(options["--wheel"] or "")
+    driver_from_environment(options["--driver"] or "", options["--region"])
+
+
+def _check_kubernetes(options: Mapping[str, str | None]) -> None:
+    from edgesdk.provision.sources import kubernetes_settings
+
+    file = Path(name) if (name := options.get("--kubernetes")) else None
+    settings = kubernetes_settings(file, options.get("--image"), options.get("--namespace"))
+    if not settings.image:
+        raise UsageError(
+            "--provider kubernetes: --image is missing; build an image from "
+            "examples/container/Containerfile and give its name"
+        )
+    try:
+        from edgesdk.provision.kubernetes_api import KubernetesApi
+    except ModuleNotFoundError as error:
+        raise UsageError(
+            f"--provider kubernetes needs {error.name}: install edgesdk with its extra [kubernetes]"
+        ) from None
+    KubernetesApi(settings.kubeconfig, settings.namespace).close()  # reads the kubeconfig

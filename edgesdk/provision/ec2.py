@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +27,12 @@ class Ec2Access:
     subnet: str = ""
     security_groups: tuple[str, ...] = ()
     key_pair: str = ""
+
+    @classmethod
+    def of(cls, subnet: str | None, groups: Sequence[str] | None, key: str | None) -> Ec2Access:
+        """Reads the command line's options. A group may be several, separated by commas."""
+        names = (name.strip() for name in ",".join(groups or ()).split(","))
+        return cls(subnet or "", tuple(filter(None, names)), key or "")
 
 
 def is_arm(size: Any) -> bool:

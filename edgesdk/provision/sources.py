@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +16,9 @@ from edgesdk.config import parse_config
 from edgesdk.errors import EdgeError, ProviderError, UsageError
 from edgesdk.planner import Problem
 from edgesdk.planner.plan_file import KubernetesEntry, MachineEntry
-from edgesdk.provision.cloud import CloudMachines, Wheel, open_driver
+from edgesdk.provision.cloud import CloudMachines, Wheel
+from edgesdk.provision.cloud_driver import driver_from_environment
+from edgesdk.provision.ec2 import Ec2Access
 from edgesdk.provision.existing import ExistingNodes
 from edgesdk.provision.kubernetes_objects import KubernetesSettings, MachineTemplate, pod_shapes
 from edgesdk.provision.provider import Provider
@@ -114,6 +115,7 @@ def cloud_machines(
     folder: Path,
     seeds: list[str],
     duration: float | None,
+    access: Ec2Access | None = None,
 ) -> Provider:
     for option, value in rented.items():
         if value is None:
@@ -125,15 +127,15 @@ def cloud_machines(
         except EdgeError:
             return False
 
-    key, secret = (os.environ.get(f"EDGESDK_CLOUD_{name}", "") for name in ("KEY", "SECRET"))
     return CloudMachines(
-        open_driver(driver, key, secret, region),
+        driver_from_environment(driver, region),
         kinds={m.name: m.name for m in problem.machines if m.microusd},
         image=rented["image"],
         authority=Authority(rented["cluster_dir"]),
-        wheel=Wheel.parse(rented["wheel"]),
+        wheel=Wheel.parse_all(rented["wheel"]),
         folder=folder,
         seeds=tuple(seeds),
         off_after_s=None if duration is None else duration + _BEYOND_S,
         answers=answers,
+        access=access,
     )
