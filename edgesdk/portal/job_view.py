@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -17,6 +18,8 @@ __all__ = ["job_document", "job_log", "names_of"]
 
 _SHOWN = 300
 _LOG_LINES = 500
+# The process announces its own port, which only the portal can use.
+_URL_LINE = re.compile(r"^metrics, health and previews: .*\n", re.MULTILINE)
 _ENDS = ("ok", "late", "dropped", "failed")
 
 
@@ -45,7 +48,7 @@ def job_log(cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: b
             text = reasons(entry.text) if entry.failed else entry.text
             prefix = f"{entry.time:%H:%M:%S}Z [{names.get(entry.camera, {}).get('name')}]"
             lines += [f"{prefix} {line}\n" for line in text.splitlines()[-_LOG_LINES:]]
-    own = without_addresses(process.last_words()) if admin else ""
+    own = without_addresses(_URL_LINE.sub("", process.last_words())) if admin else ""
     return own + "".join(lines[-_LOG_LINES:])
 
 

@@ -81,6 +81,8 @@ def check_sandbox() -> None:
 
 
 def _remedy() -> str:
+    if "KUBERNETES_SERVICE_HOST" in os.environ:
+        return "the pod needs a seccomp profile that allows user namespaces: see docs/kubernetes.md"
     with suppress(OSError):
         if _APPARMOR.read_text().strip() == "1":
             return "AppArmor restricts user namespaces: load the profile bwrap-userns-restrict"

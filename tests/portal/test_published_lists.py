@@ -68,6 +68,10 @@ SHAPES = {
     "sexagesimal": f"name;url;lat;lon\nBridge;{HOST}/Bridge.jpg;41°30'N;93°30'0\"W\n"
     f"Depot;{HOST}/Depot.jpg;N 42 15.0;-92° 45'\n",
     "decimal commas": "nom;image;Geo Point\n" + each("{n};{u}.jpg;{y}, {x}").replace(".5", ",5"),
+    "accounting format": "name,url,lat,lon\n"
+    + each("{n},{u}.jpg,{y},({x})").replace("(-", "("),
+    "NaN": items(lambda n, y, x, u: {
+        "name": n, "url": f"{u}.jpg", "lat": y, "lon": x, "fps": float("nan")}),
     "longitude first": "name,url,coordinates\n" + each('{n},{u}.jpg,"{x}, {y}"'),
     "swapped columns": "name,url,lat,lon\n" + each("{n},{u}.jpg,{x},{y}"),
     "HTML cell": "name,html,DisplayLatitude,DisplayLongitude\n"

@@ -108,8 +108,8 @@ class RowConverter:
         given = [text for text in given if not values.is_blank(text)] or [_cam2_address(row)]
         errors = {}
         for text in given:
-            address = values.address_of(text) or text
-            errors[self._resolved(address)] = self._address_error(self._resolved(address))
+            address = self._resolved(values.address_of(text) or text)
+            errors[address] = self._address_error(address)
         usable = [address for address, error in errors.items() if not error]
         for error in filter(None, errors.values()):
             if not usable or "admins" in error:

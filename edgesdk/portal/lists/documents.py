@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -51,6 +52,8 @@ def _parse_json(text: str) -> Any:
     except (msgspec.DecodeError, RecursionError) as error:
         with suppress(msgspec.DecodeError, RecursionError):
             return msgspec.json.Decoder().decode_lines(text)
+        with suppress(ValueError, RecursionError):  # Python and pandas write NaN for no value
+            return json.loads(text, parse_constant=lambda name: None)
         raise PortalError(f"the JSON cannot be read: {error}") from None
 
 

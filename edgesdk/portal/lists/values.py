@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import math
 import re
+import unicodedata
 
 _NO_VALUE = frozenset(
     ["", "-", "--", "\u2013", "\u2014", "?", "n/a", "#n/a", "na", "nan", "null", "none", "unknown"]
@@ -23,7 +24,8 @@ DECORATION = re.compile(r"(?<![a-z])(?:icon|logo|banner|spacer|pushpin)s?(?![a-z
 """Matches the names of images that are not a camera's."""
 
 _GROUPED = re.compile(r"[1-9]\d{0,2}(?:[,. '\u2019]\d{3})+(?:[.,]0{1,2})?")
-_UNIT = re.compile(r"\s*(?:px|pixels?|fps|hz|°|deg)\Z", re.I)
+_UNIT = re.compile(r" ?(?:px|pixels?|fps|hz|°|deg)\Z", re.I)
+_ACCOUNTING = re.compile(r"\(([\d.]+)\)|([\d.]+)-")  # how spreadsheets may format negative numbers
 _PART = r"(\d{1,3}(?:[.,]\d+)?)"
 _MINUTES, _SECONDS = "'\u2032\u2019", '"\u2033\u201d'
 _ANGLE = re.compile(
@@ -78,7 +80,10 @@ def number(text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        text = _UNIT.sub("", text).replace("\u2212", "-").replace(",", ".").lstrip("'")
+        text = _UNIT.sub("", unicodedata.normalize("NFKC", text[:100])).lstrip("'")
+    text = text.replace("\u2212", "-").replace(",", ".")
+    if negative := _ACCOUNTING.fullmatch(text):
+        text = f"-{negative[1] or negative[2]}"
     try:
         return float(text)
     except ValueError:

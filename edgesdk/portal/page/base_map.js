@@ -16,6 +16,7 @@ function decode(line, shift) {
 
 export async function addOutline(map) {
   const world = await (await fetch("/page/world.json")).json();
+  await new Promise((resolve) => { requestAnimationFrame(() => setTimeout(resolve)); }); // the cameras are painted first
   // Below the tiles, so that the map stays usable while their server cannot be reached.
   map.createPane("outline").style.zIndex = 100;
   const options = { renderer: L.canvas({ pane: "outline", padding: 0.3 }), interactive: false };

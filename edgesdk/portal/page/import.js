@@ -4,7 +4,7 @@ import { ask, byId, cameras, make, number, trying } from "/page/common.js";
 
 const MAX_BYTES = 128 << 20;
 const FIELDS = {
-  uri: "Video or image address", snapshot: "Image address, beside a video", name: "Name", key: "Id",
+  uri: "Video or image address", snapshot: "Separate image address", name: "Name", key: "Id",
   lat: "Latitude", lon: "Longitude", position: "Position in one column", place: "Place", country: "Country",
   tags: "Tags", width: "Width", height: "Height", fps: "Frame rate", heading: "Heading", licence: "Licence",
 };
@@ -75,8 +75,8 @@ function showOptions(found) {
     select.replaceChildren(new Option(automatic, ""), ...choices.map(([name, text]) => new Option(text, name)));
     select.value = value;
   };
-  const detected = options.encoding.value ? "" : `: ${found.encodings[found.encoding] ?? found.encoding}`;
-  offer(options.encoding, `Automatic${detected}`, Object.entries(found.encodings));
+  const detected = options.encoding.value ? "" : `${found.encodings[found.encoding] ?? found.encoding}, detected`;
+  offer(options.encoding, detected || "Automatic", Object.entries(found.encodings));
   offer(options.sheet, "Automatic", found.sheets.map((name) => [name, name]));
   options.encoding.parentElement.hidden = !found.encoding;
   options.sheet.parentElement.hidden = found.sheets.length < 2;
