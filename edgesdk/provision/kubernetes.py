@@ -142,11 +142,12 @@ class KubernetesJobs:
             for name, (kind, created_s) in list(self._created.items()):
                 if name in jobs or listed_s > created_s:
                     del self._created[name]
-                elif name not in hidden:
+                    continue
+                if name not in hidden:
                     hosts.setdefault(name, Host(name, kind, "booting", boot_limit_s=math.inf))
-                    if time.monotonic() - created_s > _LISTED_S:
-                        self._jobs.refresh()
-                        self._pods.refresh()
+                if time.monotonic() - created_s > _LISTED_S:
+                    self._jobs.refresh()
+                    self._pods.refresh()
             self._had_pod = (self._had_pod & names) | pods.keys()
             self._last = hosts
             return hosts

@@ -48,8 +48,8 @@ class KubernetesSettings(msgspec.Struct, frozen=True, kw_only=True):
         namespace: Default: that of the kubeconfig's context, or of the manager's pod.
         kubeconfig: Default: ``$KUBECONFIG``, the pod's service account, then ``~/.kube/config``.
         name: The prefix of the Jobs' names.
-        service: A headless Service that selects the agents. They use it as their seed, and their
-            Jobs are deleted with it.
+        service: A headless Service. The Jobs are deleted with it.
+        seed: The agents use the Service as their seed. It must select them, and no other fleet.
         lease_seconds: An agent exits after this long without its manager.
         grace_seconds: The time that a deleted or evicted pod has to hand over its streams.
         start_seconds: A pod may be pending for this long, such as for the node autoscaler.
@@ -67,6 +67,7 @@ class KubernetesSettings(msgspec.Struct, frozen=True, kw_only=True):
     kubeconfig: str | None = None
     name: _Label = "edgesdk"
     service: _Label | None = None
+    seed: bool = True
     lease_seconds: _Seconds = 900
     grace_seconds: _Seconds = 120
     start_seconds: _Seconds = 1800
@@ -199,7 +200,7 @@ class MachineTemplate:
         return {"labels": labels, "annotations": {TYPE_ANNOTATION: self.kind}}
 
     def _config(self, name: str) -> Document:
-        service = self.settings.service
+        service = self.settings.service if self.settings.seed else None
         own = {
             "schema": 1,
             "node": {"name": name, "state": "/data/state", "cache": "/data/cache"}

@@ -87,6 +87,8 @@ class ResultProvider:
             self.fetch(host, time.monotonic() + _LAST_S)
         self._source.stop(machine)
         self._stopped.add(machine)
+        if self.owns:
+            self._fetching.pop(machine, None)
 
     def close(self, within_s: float = 1.6) -> None:
         """Fetches the remaining results for up to half of the timeout, then closes the source."""

@@ -16,8 +16,10 @@ def namespace(tmp_path):
     made = Namespace(f"test-{secrets.token_hex(3)}", tmp_path)
     yield made
     print(made.kubectl("get", "jobs,pods", "-o", "wide"))
-    made.kubectl("delete", "deployments,jobs", "--all", "--wait=false")
+    made.kubectl("delete", "deployments", "--all")
+    # Before their Jobs, or the agents would wait out their grace period for a manager.
     made.kubectl("delete", "pods", "--all", "--grace-period=1", "--wait=false")
+    made.kubectl("delete", "jobs", "--all", "--wait=false")
     kubectl("delete", "namespace", made.name, "--wait=false")
 
 

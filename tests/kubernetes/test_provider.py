@@ -164,9 +164,9 @@ def test_a_rotated_token_is_read_and_refusals_name_their_remedy(namespace, kubec
         assert api.list("Job", dict)[0] == {}
         with pytest.raises(ProviderError, match=r"403 .*cannot list.*rbac\.yaml"):
             api.list("Secret", dict)
-    with closing(KubernetesApi(str(kubeconfig), "default")) as api:
-        with pytest.raises(ProviderError, match="403"):
-            api.list("Job", dict)
+    elsewhere = KubernetesApi(str(kubeconfig), "default")
+    with closing(elsewhere), pytest.raises(ProviderError, match="403"):
+        elsewhere.list("Job", dict)
 
 
 def test_quotas_are_shown_with_their_remedy(namespace, fleet):

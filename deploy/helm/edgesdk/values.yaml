@@ -43,5 +43,6 @@ portal:
   storage: {size: 10Gi, className: null}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+    limits: {cpu: "1", memory: 2Gi}  # the room for jobs in its own pod
   nodeSelector: {}
   tolerations: []

@@ -4,7 +4,7 @@
 {{- $usesApi := not (empty .Values.portal.machines) }}
 {{- if $usesApi }}
 {{- $args = concat $args (list "--machines" "/fleet/machines.toml" "--provider" "kubernetes") }}
-{{- $args = concat $args (list "--kubernetes" "/fleet/kubernetes.json") }}
+{{- $args = concat $args (list "--kubernetes" "/fleet/portal.json") }}
 {{- end }}
 {{- if not (kindIs "invalid" .Values.portal.budget) }}
 {{- $args = concat $args (list "--budget" (toString .Values.portal.budget)) }}

@@ -6,7 +6,14 @@ metadata:
   labels: {{- include "edgesdk.labels" (list . "manager") | nindent 4 }}
 data:
   fleet.toml: {{ .Values.fleet | b64enc | quote }}
+  {{- if .Values.portal.machines }}
+  {{- /* Each portal job is a fleet with its own CA, so its pods stay out of the Service. */}}
+  {{- $settings := include "edgesdk.settings" . | fromJson }}
+  {{- $_ := set $settings "seed" false }}
+  {{- $_ = set $settings.labels "app.kubernetes.io/component" "portal-agent" }}
+  portal.json: {{ toJson $settings | b64enc | quote }}
   machines.toml: {{ .Values.portal.machines | b64enc | quote }}
+  {{- end }}
   kubernetes.json: {{ include "edgesdk.settings" . | b64enc | quote }}
   {{- range $file, $text := .Values.files }}
   {{ quote $file }}: {{ $text | b64enc | quote }}
