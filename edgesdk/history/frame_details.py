@@ -17,7 +17,7 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.archive import SECOND, Archive
 from edgesdk.history.evaluation import EvaluatedFrame, evaluate, evaluate_all
 from edgesdk.history.event_summary import Box
-from edgesdk.history.overlay import Overlay, OverlayBox, results_between, stored_overlay
+from edgesdk.history.overlay import Overlay, OverlayBox, boxes_at, results_between, stored_overlay
 from edgesdk.history.pictures import jpeg_of, pixels_of
 from edgesdk.history.verdicts import VERDICTS_FILE, read_verdicts
 from edgesdk.history.why import Finding, explain
@@ -74,11 +74,12 @@ class FrameDetails:
             try:
                 frame = self._evaluate(plan, camera, rows, utc_ns)
             except HistoryError as error:
-                note = f"Detections cannot be shown: {error}"
+                note = f"Model outputs cannot be shown: {error}"
             else:
                 info, operators = frame.info, _operators(plan, frame)
                 at, incarnation, sequence = info.capture_utc_ns, info.incarnation, info.sequence
                 width, height = info.width, info.height
+        operators = operators or self._stored_outputs(camera, at)
         file = hour_folder(self._archive.root / camera, at) / VERDICTS_FILE
         verdicts = [v for v in read_verdicts([file] if file.exists() else []) if v.utc_ns == at]
         return {
@@ -132,6 +133,26 @@ class FrameDetails:
                 ]
                 frames.append((frame.info.capture_utc_ns / 1e6, boxes))
         return {"": frames} if frames else {}
+
+    def _stored_outputs(self, camera: str, utc_ns: int) -> list[dict[str, Any]]:
+        """Returns each application's boxes as an operator's, for a frame without model outputs."""
+        try:
+            overlay = stored_overlay(self._archive.root / camera, utc_ns, utc_ns + 2 * SECOND)
+        except HistoryError:
+            return []
+        return [
+            {
+                "name": app,
+                "where": "stored results",
+                "applications": [app],
+                "items": [
+                    {"box": box[:4], "label": box.label, "score": box.score, "track_id": box.track}
+                    for box in boxes_at({app: frames}, utc_ns / 1e6)
+                ],
+                "regions": [],
+            }
+            for app, frames in overlay.items()
+        ]
 
     def _evaluate(self, plan: ExecutionPlan, camera: str, rows: Any, utc_ns: int) -> EvaluatedFrame:
         frame = evaluate(plan, camera, self._archive.root / camera, rows, utc_ns)

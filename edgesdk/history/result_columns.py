@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Annotated, Any
 import msgspec
 import numpy as np
 
-from edgesdk.errors import HistoryError, UsageError
+from edgesdk.errors import EdgeError, HistoryError, UsageError
 from edgesdk.history.event_summary import Box, Column, Mention, ResultColumns, Sightings
 
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
@@ -230,6 +231,16 @@ class PackedResults:
             return database.execute(sql)
         except duckdb.Error as error:
             raise HistoryError(f"{self._file} cannot be read: {error}") from None
+
+
+def main() -> None:
+    """Prints the results of the packed files and the period that standard input names."""
+    files, *span = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[list[str], int, int])
+    try:
+        found = [list(PackedResults(Path(file)).results(*span)) for file in files]
+    except EdgeError as error:
+        sys.exit(str(error).partition("\n")[0])
+    sys.stdout.buffer.write(msgspec.json.encode(found))
 
 
 def _quoted(name: str) -> str:

@@ -24,13 +24,8 @@ from edgesdk.history.event_cache import (
     save_cache,
     updated,
 )
-from edgesdk.history.result_columns import PackedResults, ResultLine
+from edgesdk.history.result_columns import ResultLine
 
-# `-m` would put the working directory first in the path.
-_COMMAND = (
-    "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.history.result_worker import main; main()"
-)
 _TIMEOUT_SECONDS = 60.0
 # Fewer new results than this are read when they are requested.
 _BEHIND_BYTES = 256 << 10
@@ -41,12 +36,6 @@ class _Summarise(msgspec.Struct, tag=True):
     seconds: float
 
 
-class _Read(msgspec.Struct, tag=True):
-    files: list[str]
-    start_ns: int
-    end_ns: int
-
-
 class _Refresh(msgspec.Struct, tag=True):
     folders: list[str]
     parent: int
@@ -55,7 +44,9 @@ class _Refresh(msgspec.Struct, tag=True):
 def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
     """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
     first. Raises HistoryError."""
-    found: list[CachedEvents] = _ask(_Summarise(list(files), seconds), list[CachedEvents])
+    found: list[CachedEvents] = _ask(
+        "result_worker", _Summarise(list(files), seconds), list[CachedEvents]
+    )
     return found
 
 
@@ -63,8 +54,9 @@ def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[
     """Returns the results of a short period in each packed file. Raises HistoryError."""
     if not files:
         return []
-    request = _Read(list(map(str, files)), start_ns, end_ns)
-    found: list[list[ResultLine]] = _ask(request, list[list[ResultLine]])
+    # Playback waits for this, and that module starts much faster.
+    request = list(map(str, files)), start_ns, end_ns
+    found: list[list[ResultLine]] = _ask("result_columns", request, list[list[ResultLine]])
     return found
 
 
@@ -114,7 +106,7 @@ class CacheRefresher:
                 self._process.wait(0.2)
 
     def _launch(self, folders: list[str]) -> None:
-        self._process = subprocess.Popen([sys.executable, "-c", _COMMAND], stdin=subprocess.PIPE)
+        self._process = subprocess.Popen(_command("result_worker"), stdin=subprocess.PIPE)
         assert self._process.stdin is not None
         with self._process.stdin as pipe:
             pipe.write(msgspec.json.encode(_Refresh(folders, os.getpid())))
@@ -122,24 +114,20 @@ class CacheRefresher:
 
 def main() -> None:
     """Answers the request on standard input. Reports an error on standard error."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Summarise | _Read | _Refresh)
-    answer: list[Any] = []
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Summarise | _Refresh)
+    if isinstance(request, _Refresh):
+        _refresh(request)
+        return
+    answer: list[CachedEvents] = []
+    until = time.monotonic() + request.seconds
     try:
-        if isinstance(request, _Refresh):
-            _refresh(request)
-            return
-        if isinstance(request, _Read):
-            span = request.start_ns, request.end_ns
-            answer = [list(PackedResults(Path(file)).results(*span)) for file in request.files]
-        else:
-            until = time.monotonic() + request.seconds
-            for files in request.files:
-                if answer and time.monotonic() > until:
-                    break
-                try:
-                    answer.append(updated(files, read_cache(files)))
-                except FileNotFoundError:  # packed or deleted meanwhile
-                    answer.append(CachedEvents())
+        for files in request.files:
+            if answer and time.monotonic() > until:
+                break
+            try:
+                answer.append(updated(files, read_cache(files)))
+            except FileNotFoundError:  # packed or deleted meanwhile
+                answer.append(CachedEvents())
     except (EdgeError, OSError) as error:
         sys.exit(str(error).partition("\n")[0])
     sys.stdout.buffer.write(msgspec.json.encode(answer))
@@ -153,10 +141,16 @@ def _refresh(request: _Refresh) -> None:
         refresh_hour(folder)
 
 
-def _ask(request: Any, answer: Any) -> Any:
+def _command(module: str) -> list[str]:
+    # `-m` would put the working directory first in the path.
+    path = "import sys; sys.path = [p for p in sys.path if p]"
+    return [sys.executable, "-c", f"{path}; from edgesdk.history.{module} import main; main()"]
+
+
+def _ask(module: str, request: Any, answer: Any) -> Any:
     try:
         done = subprocess.run(
-            [sys.executable, "-c", _COMMAND],
+            _command(module),
             input=msgspec.json.encode(request),
             capture_output=True,
             timeout=_TIMEOUT_SECONDS,

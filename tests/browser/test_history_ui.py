@@ -114,7 +114,6 @@ def test_a_peers_event_plays_across_gaps_and_codecs_with_its_boxes(page, nodes):
     page.locator(".event").press("Enter")
     expect(page.get_by_text("End of the recording.")).to_be_visible()
     watched = page.evaluate("window.watched")
-    print(watched)
     assert {square // 20 for square, _ in watched} >= {0, 2, 3}, "H.264, H.265 and MJPEG"
     errors = sorted(abs(square - box) for square, box in watched if box is not None)
     assert errors[len(errors) // 2] <= 1

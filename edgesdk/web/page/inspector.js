@@ -22,7 +22,7 @@ function focusable(shape, name) {
 function findingRow({ operator, where, kept, why }) {
   const [word, tone] = OUTCOMES.get(kept);
   const text = element("span");
-  text.append(element("b", "", operator), element("span", "quiet", ` ${where} `), why);
+  text.append(element("b", "", operator), element("span", "quiet", ` ${where.split("/").at(-1)} `), why);
   const row = element("li");
   row.append(element("span", `pill ${tone}`, word), text);
   return row;

@@ -6,6 +6,7 @@ import { cameraAddress, getJson, postJson } from "/recordings.js";
 const TYPES = { h264: "avc1.640028", hevc: "hvc1.1.6.L123.B0", av1: "av01.0.08M.08", vp9: "vp09.00.40.08" };
 const CLIP_LIFE_MS = 5 * 60e3; // the node keeps a clip for ten minutes
 const PREFETCH_SECONDS = 6;
+const BOXES_WAIT_MS = 300;
 
 export class Player {
   #video; #layer; #listener; #codecs;
@@ -66,8 +67,8 @@ export class Player {
     const url = cameraAddress(source, `clips/${encodeURIComponent(clip.id)}.mp4`);
     Object.assign(clip, { source, url, overlay: {}, received: Date.now() });
     const span = { from: Math.floor(clip.start_ms), to: Math.ceil(clip.end_ms) + 1000 };
-    // The video does not wait for its boxes, and plays without them if they cannot be read.
-    getJson(cameraAddress(source, "boxes", span)).then((overlay) => { clip.overlay = overlay ?? {}; }, () => {});
+    // The video plays without its boxes if they cannot be read.
+    clip.boxes = getJson(cameraAddress(source, "boxes", span)).then((overlay) => { clip.overlay = overlay ?? {}; }, () => {});
     return clip;
   }
 
@@ -84,7 +85,8 @@ export class Player {
       this.#clip = clip;
       this.#next = null;
       this.#video.src = clip.url;
-      this.#start(clip, clip.start_ms);
+      await Promise.race([clip.boxes, new Promise((resolve) => { setTimeout(resolve, BOXES_WAIT_MS); })]);
+      if (request === this.#request) this.#start(clip, clip.start_ms);
     } catch (error) {
       if (request === this.#request) this.#fail(error.message);
     }
