@@ -45,7 +45,8 @@ class ClipEncoder:
         self._overlay: Overlay = {}
         self._step = max(1, round(step_us * CLOCK.denominator / 1e6))
         rate = Fraction(1_000_000, step_us).limit_denominator(1001)
-        options = {"preset": "ultrafast" if preview else "veryfast", "crf": "23", "bf": "0"}
+        preset, quality = ("ultrafast", "26") if preview else ("veryfast", "22")
+        options = {"preset": preset, "crf": quality, "bf": "0"}
         self._stream = output.add_stream("libx264", rate=rate, options=options)
         self._stream.time_base = CLOCK
         context = self._stream.codec_context

@@ -22,7 +22,7 @@ from edgesdk.history.clips import VideoSegment, find_segments, stream_format, wr
 _WINDOW_NS = 45 * SECOND
 _COPIED_US = 10_000_000  # a copy ends with the first segment that reaches this length
 # The first transcoded clip is short, so that playback starts soon.
-_FIRST_TRANSCODED_US, _TRANSCODED_US = 3_000_000, 6_000_000
+_FIRST_TRANSCODED_US, _TRANSCODED_US = 2_000_000, 4_000_000
 _EXPORT_NS, _EXPORT_BYTES, _EXPORT_SECONDS = HOUR_NS, 512 << 20, 240.0
 _HELD_CLIPS, _HELD_BYTES, _HELD_SECONDS = 32, 768 << 20, 600.0
 _WAIT_SECONDS = 15.0
@@ -39,8 +39,9 @@ class _Held:
 
 
 class ClipStore:
-    """Cuts clips from *archive* on threads of low priority, into temporary files. Thread-safe.
+    """Cuts clips from *archive* into temporary files. Thread-safe.
 
+    Only the first clip of a playback runs at normal priority.
     Clips expire ten minutes after their last use. Methods raise UsageError and HistoryError.
     """
 
@@ -72,7 +73,7 @@ class ClipStore:
         if not self._players.acquire(timeout=_WAIT_SECONDS):
             raise UsageError("the node is busy with other clips; try again")
         try:
-            clip = self._cut(camera, segments, codecs=codecs, preview=True)
+            clip = self._cut(camera, segments, 0 if seek else 5, codecs=codecs, preview=True)
         finally:
             self._players.release()
         # Half an interval early, because the next frame's time is only approximately known.
@@ -99,7 +100,7 @@ class ClipStore:
         if not self._exports.acquire(blocking=False):
             raise UsageError("the node is preparing another download; try again when it is done")
         try:
-            return self._cut(camera, segments, overlay=overlay)
+            return self._cut(camera, segments, 10, overlay=overlay)
         finally:
             self._exports.release()
 
@@ -113,17 +114,19 @@ class ClipStore:
             held.used = time.monotonic()
         return {"size": held.size, "data": os.pread(held.descriptor, length, offset)}
 
-    def _cut(self, camera: str, segments: Sequence[VideoSegment], **options: Any) -> dict[str, Any]:
+    def _cut(self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any) -> dict[str, Any]:
         until = time.monotonic() + _EXPORT_SECONDS
         try:
             with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as named:
                 path = Path(named.name)
 
                 def check(share: float) -> None:
+                    if not threading.main_thread().is_alive():  # the exit waits for this thread
+                        raise HistoryError("the node is stopping")
                     if time.monotonic() > until or path.stat().st_size > _EXPORT_BYTES:
                         raise UsageError(f"this clip is too long to encode; {_USE_COMMAND}")
 
-                with ThreadPoolExecutor(1, "clip", _lower_priority) as thread:
+                with ThreadPoolExecutor(1, "clip", _lower_priority, (nice,)) as thread:
                     facts = thread.submit(write_clip, segments, path, progress=check, **options)
                 clip = facts.result()
                 held = _Held(camera, path)
@@ -154,10 +157,10 @@ class ClipStore:
                 self._timer.start()
 
 
-def _lower_priority() -> None:
+def _lower_priority(nice: int) -> None:
     """On Linux this affects only the calling thread, and the codec threads that it starts."""
     with suppress(OSError):
-        os.nice(5)
+        os.nice(nice)
 
 
 def _first_stretch(

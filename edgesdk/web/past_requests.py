@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
@@ -33,6 +34,8 @@ def reporting(endpoint: _Endpoint) -> _Endpoint:
             return PlainTextResponse(f"{error}\n", 400)
         except EdgeError as error:
             return PlainTextResponse(f"{error}\n", 503)
+        except asyncio.CancelledError:  # the server would log a traceback
+            return PlainTextResponse("the node is stopping\n", 503)
 
     return answer
 

@@ -3,6 +3,7 @@
 import { element, showNavigation } from "/common.js";
 import { Look } from "/look.js";
 import { MINUTE, SECOND, address, cameraAddress, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
+import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const PAGE_SIZE = 48;
 const MARGIN_MS = 3 * SECOND; // around an event in its clip
@@ -71,12 +72,12 @@ function thumbnail(event, source) {
   const area = element("span", "thumbnail");
   area.append(element("span", "quiet", { recorded: "", none: "No video", private: `Video stays on ${event.node}` }[event.video]));
   if (event.video === "recorded") {
-    const image = Object.assign(element("img"), { alt: "", loading: "lazy", fetchPriority: "low" });
+    const image = Object.assign(element("img"), { alt: "" });
     image.addEventListener("error", () => {
       image.remove();
       area.firstChild.textContent = "No preview";
     });
-    image.src = cameraAddress(source, `thumbnails/${Math.round(event.best_us / 1000)}.jpg`, { box: event.box?.join(",") });
+    loadThumbnail(image, cameraAddress(source, `thumbnails/${Math.round(event.best_us / 1000)}.jpg`, { box: event.box?.join(",") }));
     area.append(image);
   }
   area.append(element("span", "badge", event.kind === "crossing" ? crossingOf(event) : durationOf(event)));
@@ -105,6 +106,7 @@ function open(event, source) {
   byId("about").textContent = summaryOf(event);
   byId("timeline").href = address("/past", { node: source.node, camera: source.camera, at: Math.round(start) });
   byId("event").showModal();
+  pauseThumbnails(true);
   if (event.video === "recorded") {
     look.open(source, start, [start - MARGIN_MS, end + MARGIN_MS]);
     byId("look").focus();
@@ -192,7 +194,10 @@ byId("more").addEventListener("click", async () => {
   document.querySelectorAll(".event")[shown]?.focus({ preventScroll: true });
 });
 byId("close").addEventListener("click", () => byId("event").close());
-byId("event").addEventListener("close", () => look.close());
+byId("event").addEventListener("close", () => {
+  look.close();
+  pauseThumbnails(false);
+});
 
 restoreFilters();
 search();
