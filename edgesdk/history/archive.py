@@ -247,9 +247,22 @@ def _written_ns(file: Path) -> int:
         return 0
 
 
+def _last_ns(hour: Hour) -> int:
+    """Returns the time of the last row of the index; far in the future if it is implausible."""
+    with suppress(OSError, IndexError, ValueError):
+        index = hour.folder / FRAMES_FILE
+        offset = (index.stat().st_size // FRAME_ROW.itemsize - 1) * FRAME_ROW.itemsize
+        last_ns = int(np.fromfile(index, FRAME_ROW, 1, offset=offset)["utc_ns"][0])
+        if last_ns >= hour.begins_ns + HOUR_NS - _USUAL_FILE_NS:
+            return last_ns
+    return 1 << 62
+
+
 def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
     if hour.begins_ns + HOUR_NS + _OVERLAP_NS <= start_ns or hour.begins_ns >= end_ns:
         return np.zeros(0, FRAME_ROW)
+    if hour.begins_ns + HOUR_NS < start_ns and _last_ns(hour) < start_ns - 2 * _USUAL_FILE_NS:
+        return np.zeros(0, FRAME_ROW)  # saves reading megabytes
     rows = read_rows(hour.folder)
     rows = rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)]
     if len(rows):

@@ -117,8 +117,11 @@ def _header_in(stream: BinaryIO) -> CacheHeader | None:
 
 
 def applies_to(header: CacheHeader, files: ResultFiles) -> bool:
-    """Returns whether *files* are those of *header*, apart from lines that were appended."""
-    if header.packed != files.packed or header.read > files.lines:
+    """Returns whether *files* are those of *header*, apart from lines that were appended.
+
+    *header* may cover more lines than *files* had when they were listed.
+    """
+    if header.packed != files.packed:
         return False
     if not header.read:
         return True

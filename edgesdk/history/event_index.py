@@ -221,7 +221,7 @@ class EventIndex:
 
     def _header(self, files: ResultFiles, soon: Iterable[list[str]] = ()) -> CacheHeader:
         header = self._headers.get(files) or read_header(files)
-        if header is None or header.read != files.lines or not applies_to(header, files):
+        if header is None or header.read < files.lines or not applies_to(header, files):
             return self._cached(files, soon).header
         self._remember(files, header)
         return header

@@ -114,7 +114,9 @@ class ClipStore:
             held.used = time.monotonic()
         return {"size": held.size, "data": os.pread(held.descriptor, length, offset)}
 
-    def _cut(self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any) -> dict[str, Any]:
+    def _cut(
+        self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any
+    ) -> dict[str, Any]:
         until = time.monotonic() + _EXPORT_SECONDS
         try:
             with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as named:

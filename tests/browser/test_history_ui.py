@@ -16,7 +16,7 @@ from edgesdk.runtime import Node
 from edgesdk.web import WebServer
 from tests.browser.conftest import assert_fits
 from tests.history.conftest import NEVER, film, walkers  # noqa: F401
-from tests.history.scenes import SIZE, seen, store_tracks
+from tests.history.scenes import SIZE, record, seen, store_tracks
 from tests.history.stored import HOUR, SECOND
 from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
 from tests.waiting import PATIENCE, wait_for
@@ -28,7 +28,8 @@ WATCH = """([width, height]) => {
   const canvas = new OffscreenCanvas(width, height).getContext("2d", { willReadFrequently: true });
   const onFrame = () => {
     canvas.drawImage(video, 0, 0, width, height);
-    const square = canvas.getImageData(0, height / 2, width, 1).data.findIndex((v, i) => i % 4 === 0 && v > 128) / 4;
+    const row = canvas.getImageData(0, height / 2, width, 1).data;
+    const square = row.findIndex((v, i) => i % 4 === 0 && v > 128) / 4;
     const box = document.querySelector(".moving rect");
     window.watched.push([square, box && Number.parseFloat(box.getAttribute("x")) * width / 100]);
     video.requestVideoFrameCallback(onFrame);
@@ -51,6 +52,7 @@ def nodes(tmp_path_factory):
         store_tracks(
             folder / "far" / "yard", seen(START - HOUR + number * SECOND, 1, {number: "car"})
         )
+    record(folder / "far" / "yard", START - HOUR + 49 * SECOND, 1).write_bytes(b"damaged")
     with WebNodes(folder) as made:
         made.start()
         yield made
@@ -82,6 +84,8 @@ def test_events_of_the_cluster_are_paged_filtered_and_downloaded(page, nodes):
     expect(events.first).to_contain_text(f"{TITLE} · north")
     page.wait_for_function("() => document.querySelector('.event img').naturalWidth > 0")
     expect(events.nth(2)).to_contain_text("Video stays on north")
+    events.nth(4).scroll_into_view_if_needed()
+    expect(events.nth(4)).to_contain_text("No preview")
     expect(events.last).to_contain_text("No video")
     page.get_by_role("button", name="Load more").press("Enter")
     expect(events).to_have_count(54)
@@ -161,7 +165,7 @@ def test_a_frame_is_explained_annotated_and_queried(page, recorded):
     page.get_by_role("button", name="1 h").click()
     page.locator(".timeline svg").click(position={"x": 100, "y": 20})
     page.wait_for_function("() => document.querySelector('#look img').naturalWidth > 0")
-    page.get_by_role("button", name="Pause").click()
+    page.evaluate("document.querySelector('#look.playing #play')?.click()")  # unless it has ended
     page.get_by_role("button", name=re.compile("^bright #")).first.click()
     expect(page.locator("#why")).to_contain_text("Nothing was lost")
     page.get_by_role("button", name="Wrong").click()

@@ -137,6 +137,20 @@ def test_new_results_appear_and_deleted_ones_leave_no_cache(tmp_path: Path) -> N
     assert not cache.parent.exists()
 
 
+def test_results_that_arrive_during_a_search_lose_no_events(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_and_append(folder: str) -> Any:
+        found = event_cache.result_files(folder)
+        store_tracks(tmp_path / "door", seen(TOP + SECOND, 1, {1: "person"}))
+        return found
+
+    store_tracks(tmp_path / "door", seen(TOP, 1, {1: "person"}))
+    monkeypatch.setattr(event_index, "result_files", list_and_append)
+    monkeypatch.setattr(event_index, "_INLINE_BYTES", 0)  # as for a long hour: in a subprocess
+    assert events(tmp_path) == [("person", 1, 0, 1)]
+
+
 def test_a_damaged_file_is_named_and_the_other_events_are_listed(tmp_path: Path) -> None:
     store_tracks(tmp_path / "door", seen(TOP, 1, {1: "person"}))
     record(tmp_path / "door", TOP, 1)

@@ -75,7 +75,7 @@ def test_boxes_follow_the_object_between_analysed_frames(tmp_path: Path) -> None
 
 def test_errors_leave_no_file_and_replace_none(tmp_path: Path) -> None:
     first, _ = (record(tmp_path / "door", START + second * SECOND, 1) for second in (0, 1))
-    with pytest.raises(UsageError, match="has no video from .* the nearest is at"):
+    with pytest.raises(UsageError, match=r"has no video from .* the nearest is at"):
         export(tmp_path, 50, 60)
     first.write_bytes(b"damaged")
     with pytest.raises(HistoryError, match="is damaged"):
@@ -83,7 +83,7 @@ def test_errors_leave_no_file_and_replace_none(tmp_path: Path) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == ["door"]
     assert str(first) in export(tmp_path, 0, 2)[1][0]
     kept = (tmp_path / "clip.mp4").read_bytes()
-    with pytest.raises(UsageError, match="exists.*--force"):
+    with pytest.raises(UsageError, match=r"exists.*--force"):
         export(tmp_path, 1, 1.5)
     assert (tmp_path / "clip.mp4").read_bytes() == kept
 
