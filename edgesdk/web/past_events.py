@@ -100,7 +100,7 @@ def _rows(
         notes |= dict.fromkeys(page["notes"])
         for one in page["events"][: _CSV_ROWS - count]:
             start = datetime.fromtimestamp(one.start_us // 1_000_000, zone)
-            seconds = round((one.end_us - one.start_us) / 1e6, 1)
+            seconds = round((one.end_us - one.start_us) / 1e6, 1) if one.box else None
             # Excel recognises a time only without a zone.
             when = f"{start:%Y-%m-%d %H:%M:%S}", f"UTC{start:%z}", seconds
             what = one.node, one.camera, one.title, one.label, one.kind, one.direction, one.track

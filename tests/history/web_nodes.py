@@ -22,6 +22,7 @@ _NORTH = f"""history.path = "north"
     cameras.door = {{ uri = "synthetic:", title = "{TITLE}" }}
     cameras.hall = {{ uri = "synthetic:", frames = "site" }}
     cameras.safe = {{ uri = "synthetic:", frames = "node" }}"""
+_FAR = 'history.path = "far"\ncameras.yard.uri = "synthetic:"'
 
 
 def store_visit(camera: Path, second: int, label: str, codec: str = "libx264") -> None:
@@ -47,7 +48,7 @@ class WebNodes(ExitStack):
         self.running: dict[str, ExitStack] = {}
 
     def start(self) -> None:
-        for name, more in (("north", _NORTH), ("south", ""), ("far", 'history.path = "far"')):
+        for name, more in (("north", _NORTH), ("south", ""), ("far", _FAR)):
             self.authority.add(name)
             text = f"""node = {{ name = "{name}", state = "{name}-state" }}
                 web.listen = "{self.urls[name].removeprefix("http://")}"

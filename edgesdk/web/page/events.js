@@ -61,7 +61,8 @@ function showNotes(added) {
 }
 
 const crossingOf = (event) => `crossed ${event.output}${event.direction && ` (${event.direction})`}`;
-const durationOf = (event) => duration((event.end_us - event.start_us) / 1000);
+// A counter reports only the beginning of a track.
+const durationOf = (event) => (event.box ? duration((event.end_us - event.start_us) / 1000) : "counted");
 
 function summaryOf(event) {
   const name = `${event.label || "object"} #${event.track}`;
