@@ -27,7 +27,9 @@ OTHER_USER = 54321
 
 
 def serve(scene: Any, *, required: bool = False, token: str = TOKEN) -> WebServer:
-    server = WebServer(scene, "127.0.0.1:0", Mock(), access=WebAccess(token, lambda: required))
+    server = WebServer(
+        scene, "127.0.0.1:0", Mock(has_history=True), access=WebAccess(token, lambda: required)
+    )
     server.start()
     return server
 
