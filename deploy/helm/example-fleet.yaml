@@ -16,7 +16,7 @@ fleet: |
   [machines.small]
   existing = true
   limit = 4
-  capacity = { cpu = 1, memory = 1 }
+  capacity = { cpu = 1, memory = 2 }
 
 files:
   people.py: |

@@ -125,6 +125,8 @@ def _exit(terminated: Document, cause: str) -> str:
     if terminated.get("reason") == "OOMKilled":
         return f"{said} at its memory limit: raise the memory in the machine type's capacity"
     lines = str(terminated.get("message", "")).strip().splitlines()
+    if terminated["exitCode"] > 128:  # a signal: the log's last line is not the cause
+        lines = []
     last = cause or printable(lines[-1] if lines else "")
     return f"{said}: {last}" if last else said
 

@@ -2,10 +2,12 @@
 
 import os
 import secrets
+from contextlib import closing
 
 import pytest
 
 from tests.kubernetes.cluster import Namespace, kubectl
+from tests.kubernetes.site import Cameras
 
 
 @pytest.fixture
@@ -35,3 +37,9 @@ def image():
     if "EDGESDK_TEST_IMAGE" not in os.environ:
         pytest.skip("needs the kubelet of .ci/kubernetes")
     return os.environ["EDGESDK_TEST_IMAGE"]
+
+
+@pytest.fixture
+def cameras(image):
+    with closing(Cameras()) as made:
+        yield made

@@ -141,6 +141,13 @@ class Results:
         assert self.of(camera)[-1]["outputs"]["count"]["total"] == len(seen)
 
 
+def wait_for_move(namespace, results, camera, machine):
+    """Waits until *camera* runs elsewhere and *machine* is gone."""
+    wait_for(lambda: results.nodes(camera)[-1] != machine, f"{camera} moving", every=0.3)
+    wait_for(lambda: not any(machine in one for one in namespace.fleet_objects("pods")))
+    results.wait_for_more(camera)
+
+
 class Manager:
     """``edgesdk manage --provider kubernetes`` as a process, with its files in *folder*."""
 

@@ -14,18 +14,12 @@ import pytest
 
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.transport import request
-from tests.kubernetes.cluster import CHART, NODE, kubectl
+from tests.kubernetes.cluster import CHART, kubectl
 from tests.kubernetes.faults import FaultyProxy
-from tests.kubernetes.site import APPLICATION, FPS, Cameras, Manager, Results, fleet_file
+from tests.kubernetes.site import FPS, Manager, Results, fleet_file, wait_for_move
 from tests.waiting import wait_for
 
 AS_IN_THE_CHART = {"service": "edgesdk-agents", "labels": {"app.kubernetes.io/instance": "edgesdk"}}
-
-
-@pytest.fixture
-def cameras(image):
-    with closing(Cameras()) as made:
-        yield made
 
 
 @pytest.fixture
@@ -59,13 +53,6 @@ def evict(namespace, machine):
     body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
     path = f"/api/v1/namespaces/{namespace.name}/pods/{name}/eviction"
     kubectl("create", "--raw", path, "-f", "-", text=json.dumps(body))
-
-
-def wait_for_move(namespace, results, camera, machine):
-    """Waits until *camera* runs elsewhere and *machine* is gone."""
-    wait_for(lambda: results.nodes(camera)[-1] != machine, f"{camera} moving", every=0.3)
-    wait_for(lambda: not any(machine in one for one in namespace.fleet_objects("pods")))
-    results.wait_for_more(camera)
 
 
 def test_a_fleet_survives_drains_and_its_manager(namespace, manage, cameras, results, tmp_path):
@@ -217,59 +204,6 @@ def test_a_confined_pod_has_room_for_two_1080p_cameras(namespace, manage, result
 )
 def test_the_manager_says_why_a_pod_does_not_start(manage, cameras, machine, settings, reason):
     manage(fleet_file(cameras.uris("door"), machine), **settings).wait_for(reason)
-
-
-def test_the_chart_installs_upgrades_and_uninstalls(namespace, image, cameras, tmp_path):
-    for component in ("manager", "portal"):
-        (tmp_path / component).mkdir()
-        kubectl("apply", "-f", "-", text=json.dumps(local_volume(namespace, tmp_path, component)))
-    results = Results(tmp_path / "manager" / "fleet")
-    # Without kube-proxy, the API server's Service does not work.
-    api = {"KUBERNETES_SERVICE_HOST": NODE, "KUBERNETES_SERVICE_PORT": "6443"}
-    values = {
-        "image": image,
-        "files": {"walk.py": APPLICATION},
-        "env": [{"name": name, "value": value} for name, value in api.items()],
-        "agents": {"graceSeconds": 30},
-        "portal": {"enabled": True},
-    }
-
-    def helm(verb, *names, **more):
-        fleet = fleet_file(cameras.uris(*names), cpu=0.1)
-        (tmp_path / "values.json").write_text(json.dumps({**values, "fleet": fleet, **more}))
-        namespace.helm(verb, "edgesdk", CHART, "-f", tmp_path / "values.json")
-        results.wait_for_more(*names)
-
-    try:
-        helm("install", "door")
-        assert "/login#" in namespace.kubectl("logs", "deploy/edgesdk-portal")
-        helm("upgrade", "door", "yard")
-        (first,) = results.nodes("door")
-        helm("upgrade", "door", "yard", agents={"graceSeconds": 20})
-        wait_for_move(namespace, results, "door", first)
-        results.assert_unbroken("door")
-        results.assert_unbroken("yard")
-    finally:
-        print(namespace.kubectl("logs", "deploy/edgesdk-manager"))
-    namespace.helm("uninstall", "edgesdk")
-    wait_for(lambda: not namespace.fleet_objects() and not namespace.get("pods"))
-
-
-def local_volume(namespace, folder, component):
-    """A volume for a claim of the chart. Unlike to a hostPath, fsGroup applies to it."""
-    on_node = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["node"]}
-    return {
-        "apiVersion": "v1",
-        "kind": "PersistentVolume",
-        "metadata": {"name": f"{namespace.name}-{component}"},
-        "spec": {
-            "capacity": {"storage": "10Gi"},
-            "accessModes": ["ReadWriteOnce"],
-            "claimRef": {"namespace": namespace.name, "name": f"edgesdk-{component}"},
-            "local": {"path": str(folder / component)},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
-        },
-    }
 
 
 SCRIPT = """
