@@ -24,7 +24,9 @@ from edgesdk.cluster.pki_authority import DAYS, Authority
 from edgesdk.cluster.pki_certificates import make_bundle, make_key, make_node_certificate
 from edgesdk.cluster.pki_renewal import RENEW_BEFORE
 from edgesdk.errors import BundleError
+from edgesdk.stores import mark_folder
 
+_FORMAT = 1
 _NUMBERS = 256  # node numbers reserved at a time
 # Every bundle holds the list, and its size is limited. The oldest entries are of pods whose keys
 # were deleted long ago.
@@ -47,6 +49,7 @@ class PodAuthority(Authority):
         """The pods whose launch was begun and not confirmed, also by an earlier process."""
         try:
             self._pods.mkdir(mode=0o700, exist_ok=True)
+            mark_folder(self._pods, _FORMAT, BundleError)
             for file in [*self._pods.glob("*.pem"), *self._pods.glob("*.launching")]:
                 data = read_bounded(file, _MOST_BYTES, private=False)
                 self._issued[file.stem] = x509.load_pem_x509_certificates(data)

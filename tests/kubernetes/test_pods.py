@@ -100,7 +100,7 @@ def test_a_fleet_survives_drains_and_its_manager(namespace, manage, cameras, res
     manager.kill()
     assert manage(fleet, "--duration", "2", **AS_IN_THE_CHART).wait() == 0
     assert not namespace.fleet_objects()
-    assert not list((tmp_path / "fleet" / "cluster" / "pods").iterdir()), "all are revoked"
+    assert not list((tmp_path / "fleet" / "cluster" / "pods").glob("*.pem")), "all are revoked"
 
 
 @pytest.mark.parametrize("how", ["force-deleted", "killed"])
@@ -120,6 +120,15 @@ def test_a_lost_pod_affects_only_its_cameras(namespace, manage, cameras, results
     print(f"FIGURE a {how} pod's camera missed {gaps[0]} s, the other {gaps[1]} s")
     results.assert_unbroken("yard")
     assert results.nodes("yard") == [yard]
+
+
+def test_the_only_pod_is_replaced_after_a_forced_deletion(namespace, manage, cameras, results):
+    manage(fleet_file(cameras.uris("door"), limit=1))
+    results.wait_for_more("door")
+    (first,) = results.nodes("door")
+    namespace.kubectl("delete", "pod", pod_name(namespace, first), "--force")
+    wait_for_move(namespace, results, "door", first)
+    print(f"FIGURE the force-deleted only pod's camera missed {results.longest_gap('door')} s")
 
 
 def test_the_only_pod_hands_over_even_without_room_for_a_second(

@@ -98,10 +98,12 @@ def test_a_portal_job_waits_for_its_quota_and_leaves_nothing(namespace, release,
     names = [f"camera{i}" for i in range(len(os.sched_getaffinity(0)))]
     listed = "".join(f"{name},{uri}\n" for name, uri in cameras.uris(*names).items())
     with portal_of(namespace) as admin:
-        admin.post("/api/imports?source=test", content=f"name,url\n{listed}").raise_for_status()
+        imported = admin.post("/api/imports?source=a&store=1", content=f"name,url\n{listed}")
         ids = [camera["id"] for camera in admin.get("/api/cameras").json()["cameras"]]
+        assert len(ids) == len(names), imported.text
         wanted = {"program": "walk", "cameras": ids, "fps": 30, "seconds": 5}
-        assert admin.post("/api/estimates", json=wanted).json()["place"] == "rented"
+        estimate = admin.post("/api/estimates", json=wanted)
+        assert estimate.json().get("place") == "rented", estimate.text
         job = f"/api/jobs/{admin.post('/api/jobs', json=wanted).json()['id']}"
         wait_for(lambda: "exceeded quota" in admin.get(job).text, "the reason", every=0.5)
         namespace.kubectl("delete", "quota", "one")
