@@ -27,7 +27,7 @@ def call(what: str, function: Callable[[], T]) -> T:
     except Exception as error:
         is_expired = any(code in str(error) for code in _EXPIRED)
         remedy = "; restart the manager with new credentials" if is_expired else ""
-        raise ProviderError(f"cloud: {what}: {error}{remedy}") from error
+        raise ProviderError(f"cloud: {what}: {str(error) or 'refused'}{remedy}") from error
 
 
 def driver_from_environment(name: str, region: str | None) -> Any:

@@ -78,7 +78,10 @@ def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
     # Otherwise an instance that powers off is only stopped, and its disk is still billed.
     options: dict[str, Any] = {"ex_terminate_on_shutdown": True}
     if access.key_pair:
-        call(f"--key-pair {access.key_pair}", lambda: driver.get_key_pair(access.key_pair))
+        known = [pair.name for pair in call("list_key_pairs", driver.list_key_pairs)]
+        if access.key_pair not in known:
+            names = ", ".join(known[:12]) or "none"
+            raise ProviderError(f"cloud: no key pair {access.key_pair!r}; this region has: {names}")
         options["ex_keyname"] = access.key_pair
     scope = {}
     if access.subnet:

@@ -129,6 +129,8 @@ def test_each_type_gets_software_for_its_hardware(ec2, provider, kind, image, pa
 def test_mistakes_are_found_before_anything_is_launched(ec2, provider):
     with pytest.raises(ProviderError, match="no image 'ami-typo'"):
         provider("ami-typo")
+    with pytest.raises(ProviderError, match="no key pair 'typo'; this region has: ops"):
+        provider(key_pair="typo")
     with pytest.raises(ProviderError, match="no security group 'typo' in the subnet's VPC"):
         provider(subnet="subnet-1", security_groups=("typo",))
     with pytest.raises(ProviderError, match=r"c6g.large needs .* arm64"):
