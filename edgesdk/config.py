@@ -9,37 +9,29 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
+from edgesdk.config_checks import check_config, config_warnings
 from edgesdk.durations import (
     DURATION_FORM,
     SIZE_FORM,
     SPACE_FORM,
     format_duration,
     parse_duration,
-    parse_size,
-    parse_space,
 )
-from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.errors import ConfigError, UsageError
 from edgesdk.listen import (
-    MEMBER_LISTEN_FORM,
     OPEN_LISTEN_FORM,
     parse_listen,
-    parse_member_listen,
-    parse_open_listen,
 )
 from edgesdk.toml import read_text
-from edgesdk.toml.places import KeyPath
-from edgesdk.toml.structs import Mistakes, nearest, read_struct
+from edgesdk.toml.structs import read_struct
 
 log = logging.getLogger(__name__)
-
-_HOUR_NS = 3600 * 1_000_000_000
 
 
 class Duration(int):
@@ -193,7 +185,8 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
             only through ``redact``.
         queue: Frames that may wait for each model. 1 keeps only the latest.
         slots: Above 4, the minimum number of frames in the camera's shared-memory ring.
-        frames: How far its frames may be offloaded: ``"node"``, ``"site"`` or ``"cluster"``.
+        frames: How far its frames may be offloaded, and its recordings viewed: ``"node"``,
+            ``"site"`` or ``"cluster"``.
         keep: Retention period of its video and model outputs in ``[history]``, such as ``"7d"``.
             Default: no recording.
         place: Its location, for an application's ``where`` query.
@@ -407,9 +400,9 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
     ConfigError.
     """
     config = read_struct(
-        text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=_check
+        text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=check_config
     )
-    for warning in _warnings(config):
+    for warning in config_warnings(config):
         log.warning("%s: %s", file, warning)
     return config if directory is None else join_paths(config, directory)
 
@@ -437,30 +430,6 @@ def _plain(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _warnings(config: Config) -> Iterator[str]:
-    """Yields settings that are valid, and probably not what their author meant."""
-    if config.cluster is not None and config.cluster.data is not None:
-        yield (
-            "[cluster] data is deprecated and ignored, and can be left out: "
-            "frame groups use the port of [cluster] listen"
-        )
-    for name, app in config.apps.items():
-        for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
-            if getattr(app, key) is not None:
-                yield f'apps.{name}.{key} has no effect without isolation = "process"'
-    periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
-    if config.history is not None:
-        periods["history.results"] = config.history.results
-    for key, period in periods.items():
-        if period is not None and config.history is None:
-            yield f"{key} has no effect without a [history] table: nothing is recorded"
-        elif period is not None and period < _HOUR_NS:
-            yield (
-                f"{key} is {format_duration(period)}, a retention period of under an hour: "
-                '"m" means minutes, not months; for six months write "183d"'
-            )
-
-
 def read_value(kind: type[Any], value: Any) -> Any:
     """Converts a value to *kind*, as msgspec's ``dec_hook``. Raises ValueError."""
     if kind is Duration:
@@ -477,67 +446,6 @@ def read_value(kind: type[Any], value: Any) -> Any:
             raise ValueError(str(error).partition(": expected ")[2]) from None
         return ListenAddress(value)
     raise NotImplementedError(kind)
-
-
-def _check(config: Config, mistakes: Mistakes) -> None:
-    cluster = config.cluster
-    for i, address in enumerate((cluster.listen, *cluster.seeds) if cluster else ()):
-        path: KeyPath = ("cluster", "seeds", i - 1) if i else ("cluster", "listen")
-        if not 0 < int(address.rpartition(":")[2]) < 65536:
-            mistakes.add_value(path, address, "a port of 1 to 65535")
-        elif not i:
-            try:
-                parse_member_listen(address)
-            except UsageError:
-                mistakes.add_value(path, address, MEMBER_LISTEN_FORM)
-    _check_web(config.web, mistakes)
-    if config.history is not None:
-        try:
-            parse_space(config.history.free)
-        except ValueError:
-            mistakes.add_value(("history", "free"), config.history.free, SPACE_FORM)
-    for name, camera in config.cameras.items():
-        if wrong := _wrong_source(camera.uri):
-            mistakes.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
-    for name, app in config.apps.items():
-        try:
-            parse_size(app.memory or "1GB")
-        except ValueError:
-            mistakes.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
-        for index, wanted in enumerate(app.cameras or ()):
-            path = ("apps", name, "cameras", index)
-            if wanted not in config.cameras:
-                known = nearest(wanted, config.cameras)
-                mistakes.add_value(path, wanted, f"the name of a [cameras.NAME] table; {known}")
-            elif wanted in (app.cameras or ())[:index]:
-                mistakes.add_value(path, wanted, "each camera once")
-    for index, backend in enumerate(config.node.backends):
-        if backend in config.node.backends[:index]:
-            mistakes.add_value(("node", "backends", index), backend, "each backend once")
-
-
-def _check_web(web: WebConfig, mistakes: Mistakes) -> None:
-    for key in ("remote", "monitoring"):
-        try:
-            parse_open_listen(getattr(web, key) or "0.0.0.0:0")
-        except UsageError:  # noqa: PERF203
-            mistakes.add_value(("web", key), getattr(web, key), OPEN_LISTEN_FORM)
-    for key, needed in (("certificate", "remote"), ("key", "certificate"), ("behind", "remote")):
-        if getattr(web, key) and not getattr(web, needed):
-            mistakes.add(("web", key), f"web.{key} needs web.{needed}: add that, or remove it")
-    if web.behind and web.certificate:
-        words = "web.certificate is not used with web.behind: give the certificate to the proxy"
-        mistakes.add(("web", "certificate"), words)
-
-
-def _wrong_source(uri: str) -> str:
-    from edgesdk.capture import parse_source
-
-    try:
-        parse_source(uri)
-    except EdgeError as error:
-        return str(error)
-    return ""
 
 
 def join_paths(config: Config, directory: Path) -> Config:
