@@ -54,6 +54,7 @@ def read_camera_list(
     encoding: str = "",
     sheet: str = "",
     base: str = "",
+    swap: bool = False,
 ) -> CameraList:
     """Parses CSV, xlsx, JSON, GeoJSON, KML, KMZ, XML or a node's TOML configuration.
 
@@ -62,6 +63,7 @@ def read_camera_list(
     encoding: of a text file; detected by default.
     sheet: the worksheet of a workbook to read.
     base: the URL against which relative addresses are resolved.
+    swap: exchange latitude and longitude.
 
     Raises PortalError if *data* is not a list of cameras, or is too large.
     """
@@ -92,7 +94,7 @@ def read_camera_list(
         )
         return found
     found.notes += choice.notes
-    converter = RowConverter(found, choice, local=local, base=base)
+    converter = RowConverter(found, choice, local=local, base=base, swap=swap)
     for count, row in enumerate(itertools.chain(first, table.rows), 1):
         check_count(count)
         converter.add(row)
@@ -131,6 +133,8 @@ def _read_table(data: bytes, found: CameraList, encoding: str, sheet: str) -> Li
 def _list_among(files: Sequence[str]) -> str:
     """Returns the list among the *files* of a KMZ or ZIP archive."""
     files = [name for name in files if not name.startswith("__MACOSX/")]
+    if "META-INF/manifest.xml" in files:
+        raise PortalError("this is an OpenDocument file: save the spreadsheet as CSV or xlsx")
     if "doc.kml" in files:
         return "doc.kml"
     lists = [name for name in files if name.lower().endswith(_LIST_SUFFIXES)]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -40,16 +41,10 @@ class ListMerge:
 def merge(
     stored: Sequence[StoredCamera], listed: Sequence[ListedCamera], *, overwrite: bool = False
 ) -> ListMerge:
-    """Matches cameras by key, else by address. With *overwrite*, the list replaces all edits."""
-    by_key = {row["source_key"]: row for row in stored}
-    matches = [by_key.pop(camera.key, None) for camera in listed]
-    # Keys change when a publisher renumbers its list, or another column becomes the id.
-    by_address = {row[name]: row for row in by_key.values() for name in ("snapshot", "uri")}
-    by_address.pop("", None)
-    result = ListMerge()
-    for camera, match in zip(listed, matches, strict=True):
-        moved = by_address.get(camera.uri) or by_address.get(camera.snapshot)
-        row = match or (by_key.pop(moved["source_key"], None) if moved else None)
+    """Matches cameras as :func:`_matches` does. With *overwrite*, the list replaces all edits."""
+    matches, gone = _matches(stored, listed)
+    result = ListMerge(gone=gone)
+    for camera, row in zip(listed, matches, strict=True):
         if row is None:
             result.new.append(camera)
             continue
@@ -58,8 +53,51 @@ def merge(
         merged = replace(camera, **kept) if kept else camera
         result.kept += bool(kept) and merged != camera
         result.known.append((row, merged, " ".join(edited)))
-    result.gone = list(by_key.values())
     return result
+
+
+def _matches(
+    stored: Sequence[StoredCamera], listed: Sequence[ListedCamera]
+) -> tuple[list[StoredCamera | None], list[StoredCamera]]:
+    """Returns the stored camera for each listed one, and the stored ones that are left.
+
+    Some ids are row numbers, which shift when a row is inserted. Edits, and with the tags access,
+    must not move to another camera then. So an equal address with an equal name outranks the key.
+    """
+    matches: list[StoredCamera | None] = [None] * len(listed)
+    left = {row["source_key"]: row for row in stored}
+
+    def match(find: Callable[[ListedCamera], StoredCamera | None]) -> None:
+        for index, camera in enumerate(listed):
+            if left and matches[index] is None and (row := find(camera)) is not None:
+                matches[index] = left.pop(row["source_key"], None)
+
+    def by_key(camera: ListedCamera) -> StoredCamera | None:
+        return left.get(camera.key)
+
+    match(lambda c: row if (row := by_key(c)) is not None and row["uri"] == c.uri else None)
+    at = {row[name]: row for name in ("snapshot", "uri") for row in left.values() if row[name]}
+    match(lambda c: at[c.uri] if c.uri in at and _is_described_alike(at[c.uri], c) else None)
+    match(by_key)
+    match(lambda c: at.get(c.uri) or at.get(c.snapshot))
+    if left:  # the query of an address may be a timestamp, which is new in each download
+        counts = Counter(_without_query(camera.uri) for camera in listed)
+        counts.update(_without_query(row["uri"]) for row in stored)
+        at = {_without_query(row["uri"]): row for row in left.values()}
+        match(lambda c: at.get(path) if counts[path := _without_query(c.uri)] == 2 else None)
+    return matches, list(left.values())
+
+
+def _is_described_alike(row: StoredCamera, camera: ListedCamera) -> bool:
+    if "name" not in row["edited"] and row["name"] != row["source_key"]:
+        return bool(row["name"] == camera.name)
+    return "position" in row["edited"] or (row["lat"], row["lon"]) == (camera.lat, camera.lon)
+
+
+def _without_query(address: str) -> str:
+    """Drops the query of an image file. That of a script may select the camera."""
+    path = address.partition("?")[0]
+    return path if path.lower().endswith((".jpg", ".jpeg", ".png")) else address
 
 
 def _edits(row: StoredCamera, camera: ListedCamera) -> list[str]:

@@ -98,6 +98,13 @@ class Cameras:
                 if has_moved := (row["uri"], row["snapshot"]) != (camera.uri, camera.snapshot):
                     moved.append((row["id"], camera))
                 changed += differs or has_moved
+            # Keys are unique, and a renumbered list gives one camera's key to another.
+            keys = {camera.key for camera in listed.cameras}
+            freed = [row for row, camera, _ in plan.known if row["source_key"] != camera.key]
+            rows.executemany(
+                "UPDATE camera SET source_key = source_key || ' #' || id WHERE id = ?",
+                ((row["id"],) for row in [*freed, *plan.gone] if row["source_key"] in keys),
+            )
             assignments = ", ".join(f"{name} = ?" for name in [*names, "edited"])
             rows.executemany(f"UPDATE camera SET {assignments} WHERE id = ?", updates)
             rows.executemany(

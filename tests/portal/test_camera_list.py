@@ -95,8 +95,10 @@ def test_every_mistake_is_told_and_the_other_rows_are_kept() -> None:
         '"open,http://cameras.example/f.jpg,1,2',
     ]
     found = read_camera_list("\n".join(rows).encode())
-    assert [camera.name for camera in found.cameras] == ["good"]
-    told = "\n".join(found.mistakes)
+    placed = [(camera.name, camera.lat) for camera in found.cameras]
+    assert placed == [("good", 1), ("north", None), ("half", None), ("words", None)]
+    assert "north has no position: lat is '91'" in found.unplaced[0]
+    told = "\n".join(found.mistakes + found.unplaced)
     assert [f"row {row}:" in told for row in range(2, 13)] == [False, *[True] * 10]
     assert "hunter2" not in told
     assert "for admins" in told

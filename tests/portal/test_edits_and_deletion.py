@@ -48,6 +48,26 @@ def test_an_import_updates_only_what_was_not_edited(database: Database) -> None:
     assert first(cameras) == [1, "Gate", 1, "Oslo", ["public"]]
 
 
+@pytest.mark.parametrize(
+    "again",
+    [
+        "1,New,{0}/n.jpg\n2,Gate,{0}/g.jpg?v=1\n3,Yard,{0}/y.jpg?v=1",  # a row is inserted
+        "1,Yard,{0}/y.jpg?v=1\n2,Gate,{0}/g.jpg?v=1",  # sorted
+        "1,Gate,{0}/y.jpg?v=1\n2,Yard,{0}/g.jpg?v=1",  # two cameras exchange their addresses
+        ",Yard,{0}/y.jpg?v=2\n,Gate,{0}/g.jpg?v=2",  # no ids, and a new timestamp
+        "2,Gate,{0}/g.jpg?v=1",  # it takes the id of a camera that is gone
+    ],
+)
+def test_tags_stay_with_their_camera(database: Database, again: str) -> None:
+    cameras, host = Cameras(database), "http://cameras.invalid"
+    store(cameras, f"id,name,url\n1,Gate,{host}/g.jpg?v=1\n2,Yard,{host}/y.jpg?v=1")
+    cameras.edit(1, {"tags": "school"})
+    for _ in range(2):
+        store(cameras, f"id,name,url\n{again.format(host)}")
+        found = [(one["id"], one["name"], one["tags"]) for one in cameras.find({})]
+        assert [one for one in found if one[1] == "Gate" or one[2]] == [(1, "Gate", ["school"])]
+
+
 def test_edits_in_a_database_of_version_4_survive(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "portal.sqlite")) as old:
         old.executescript(

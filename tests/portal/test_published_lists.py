@@ -80,6 +80,11 @@ SHAPES = {
         "index": "1", "location": {"locationName": n, "latitude": str(y), "longitude": str(x)},
         "imageData": {"imageDescription": "", "streamingVideoURL": "", "static": {
             "referenceImage1UpdateAgoURL": f"{u}-1.jpg", "currentImageURL": f"{u}.jpg"}}}})},
+    "location maps": items(lambda n, y, x, u: {
+        "camName": n, "map": {"image": f"{u}-map.jpg"}, "links": {"imageDisplay": f"{u}.jpg"},
+        "gisx": x, "gisy": y}),
+    "header in two rows": "Name,Position,,Link\n,Latitude,Longitude,\n"
+    + each("{n},{y},{x},{u}.jpg"),
     "key and value": items(lambda n, y, x, u: {
         "url": f"/Place/{n}", "commonName": n, "lat": y, "lon": x, "additionalProperties": [
             {"key": "available", "value": "true"}, {"key": "imageUrl", "value": f"{u}.jpg"}]}),
@@ -92,6 +97,8 @@ SHAPES = {
         "cameras": [{"id": 1, "name": n, "lat": y, "lon": x, "url": f"{u}.jpg"}]})},
     "objects by id": dict(items(lambda n, y, x, u: (n, {
         "title": n, "coord": [y, x], "src": f"{u}.jpg"}))),
+    "objects by name": dict(items(lambda n, y, x, u: (n, {"wgs84lat": y, "wgs84lon": x,
+        "src": f"{u}.jpg"}))),
     "ArcGIS": {"spatialReference": {"wkid": 102100}, "fields": [{"name": k} for k in "abc"],
         "features": items(lambda n, y, x, u: {"attributes": {"NAME": n, "LINK": f"{u}.jpg"},
             "geometry": dict(zip("xy", MERCATOR[n], strict=True))})},
@@ -124,6 +131,47 @@ def test_shape(shape: str) -> None:
     found = read(SHAPES[shape], base=HOST)
     assert (places(found), found.mistakes) == (TWO, [])
     assert [(c.uri, c.snapshot) for c in found.cameras] == items(lambda *c: (f"{c[3]}.jpg", ""))
+
+
+@pytest.mark.parametrize(
+    ("content", "note"),
+    [
+        (f"a,b\n{HOST}/1.jpg,{HOST}/2.jpg", "from the column 'a', but 'b' could"),
+        (f"name,stream_url\na,{HOST}/1/embed", "web pages"),
+        (f"video,image\n{HOST}/1.mp4,{HOST}/1.jpg", "video files"),
+        ({"numberMatched": 9, "features": [{"url": HOST}]}, "only a part"),
+    ],
+)
+def test_doubts_are_noted(content: Any, note: str) -> None:
+    assert note in " ".join(read(content).notes)
+
+
+def test_a_web_page_among_cameras_is_reported() -> None:
+    rows = [f"{HOST}/a.m3u8,", f"{HOST}/b.m3u8,", f"{HOST}/c.html,{HOST}/c.jpg", f"{HOST}/d/embed,"]
+    found = read("\n".join(["video,image", *rows, f"{HOST}/e.m3u8,"]))
+    assert found.cameras[2].uri == f"{HOST}/c.jpg"
+    assert [text[:5] for text in found.warnings if "web page" in text] == ["row 4", "row 5"]
+
+
+@pytest.mark.parametrize("position", ['coordinates\n{},"4.5, 52.5"', "lat,lon\n{},4.5,52.5"])
+def test_coordinates_can_be_swapped(position: str) -> None:
+    assert places(read("url," + position.format(HOST), swap=True))[0][1:] == (52.5, 4.5)
+
+
+def test_technical_fields_are_not_names_places_or_tags() -> None:
+    row = {"$type": "Api.Place", "_id": 1, "url": HOST, "region": 3, "region_name": "North"}
+    (camera,) = read([{**row, "MAINROAD": "Mill St", "CROSSROAD": "Elm St"}]).cameras
+    assert (camera.name, camera.place, camera.tags) == ("Mill St / Elm St", "North", "")
+
+
+def test_a_merged_cell_counts_in_each_of_its_rows() -> None:
+    book = openpyxl.Workbook()
+    for row in (["url", "tags"], [f"{HOST}/1", "north"], [f"{HOST}/2"], [f"{HOST}/3"]):
+        book.active.append(row)
+    book.active.merge_cells("B2:B3")
+    data = io.BytesIO()
+    book.save(data)
+    assert [camera.tags for camera in read(data.getvalue()).cameras] == ["north", "north", ""]
 
 
 def test_each_view_is_a_camera_at_its_site() -> None:

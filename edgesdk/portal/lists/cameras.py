@@ -35,9 +35,13 @@ class RowConverter:
 
     local: allow local sources and private networks.
     base: the URL against which relative addresses are resolved.
+    swap: exchange latitude and longitude.
     """
 
-    def __init__(self, into: CameraList, choice: ColumnChoice, *, local: bool, base: str) -> None:
+    def __init__(
+        self, into: CameraList, choice: ColumnChoice, *, local: bool, base: str, swap: bool
+    ) -> None:
+        self._swap = swap
         self._into, self._choice, self._local, self._base = into, choice, local, base
         self._columns = choice.columns
         self._seen: dict[str, tuple[str, str]] = {}  # the address and row of each key
@@ -45,27 +49,32 @@ class RowConverter:
 
     def add(self, row: ListRow) -> None:
         self._warnings.clear()
-        try:
-            camera = self._camera(row)
-        except _Invalid as error:
-            self._into.mistakes.append(f"{row.label}: {error}")
-            return
-        self._into.cameras.append(camera)
-        self._into.warnings += [f"{row.label}: {text}" for text in self._warnings]
-        if camera.lat is None:
-            why = "has projected coordinates" if self._choice.projected else "has no position"
-            self._into.unplaced.append(f"{row.label}: {camera.name} {why}")
-
-    def _camera(self, row: ListRow) -> ListedCamera:
-        if row.error:
-            raise _Invalid(row.error)
         cells = {
             name: " ".join(text.split())
             for name, column in self._columns.items()
             if (text := row.cells.get(column))
         }
+        try:
+            camera = self._camera(row, cells)
+        except _Invalid as error:
+            self._into.mistakes.append(f"{row.label}: {error}")
+            return
+        position = self._position(cells)
+        self._into.cameras.append(camera)
+        self._into.warnings += [f"{row.label}: {text}" for text in self._warnings]
+        if isinstance(position, str):
+            self._into.unplaced.append(f"{row.label}: {camera.name} {position}")
+        else:
+            camera.lat, camera.lon = position
+
+    def _camera(self, row: ListRow, cells: dict[str, str]) -> ListedCamera:
+        if row.error:
+            raise _Invalid(row.error)
+        if "name" in cells and (cross := row.cells.get(self._choice.cross_street)):
+            cells["name"] += f" / {cross}"
+        if values.is_blank(cells.get("place", "")):
+            cells.pop("place", None)
         uri, snapshot = self._addresses(cells, row.cells)
-        lat, lon = self._position(cells)
         name = public_name(public_name(self._text(cells, "name"), uri), snapshot or uri)
         name = public_text(name)
         if row.view and row.view != name:
@@ -75,8 +84,6 @@ class RowConverter:
             uri=uri,
             snapshot=snapshot,
             name=name,
-            lat=lat,
-            lon=lon,
             heading=self._number(cells, "heading"),
             place=public_text(self._text(cells, "place")),
             country=public_text(self._text(cells, "country")),
@@ -115,6 +122,10 @@ class RowConverter:
             if not usable or "admins" in error:
                 raise _Invalid(error)
             self._warnings.append(f"{error}; its other address is used")
+        if pages := [address for address in usable if values.is_page(address)]:
+            other = "; its other address is used" if pages != usable else ""
+            self._warnings.append(f"{public_text(pages[0])!r} seems to be a web page{other}")
+            usable = [address for address in usable if address not in pages] or usable
         return usable[0], usable[1] if len(usable) > 1 else ""
 
     def _resolved(self, address: str) -> str:
@@ -130,23 +141,26 @@ class RowConverter:
             return "its address is relative: set the base URL of the list"
         return address_error(address, local=self._local)
 
-    def _position(self, cells: Mapping[str, str]) -> tuple[float, float] | tuple[None, None]:
+    def _position(self, cells: Mapping[str, str]) -> tuple[float, float] | str:
+        """Returns latitude and longitude, or why the camera has none."""
         if self._choice.projected:
-            return None, None
-        given = [name for name in ("lat", "lon") if not values.is_blank(cells.get(name, ""))]
+            return "has projected coordinates"
+        names = ["lon", "lat"] if self._swap else ["lat", "lon"]
+        given = [name for name in names if not values.is_blank(cells.get(name, ""))]
         if len(given) == 2:
-            lat, lon = values.degrees(cells["lat"], "NS"), values.degrees(cells["lon"], "EW")
+            lat, lon = values.degrees(cells[given[0]], "NS"), values.degrees(cells[given[1]], "EW")
         elif point := self._point(cells.get("position", "")):
-            (lat, lon), given = point, ["position", "position"]
+            lat, lon = reversed(point) if self._swap else point
+            given = ["position", "position"]
         elif given:
-            raise _Invalid("it has a latitude or a longitude only: expected both, or neither")
+            return "has no position: it has only a latitude or a longitude"
         else:
-            return None, None
+            return "has no position"
         for name, value, limit in ((given[0], lat, 90), (given[1], lon, 180)):
             if not abs(value) <= limit:
                 hint = "; is it the longitude?" if abs(value) <= 180 else ""
-                raise _Invalid(f"{self._unexpected(cells, name, -limit, limit)}{hint}")
-        return (None, None) if lat == lon == 0 else (lat, lon)  # lists use 0,0 for "unknown"
+                return f"has no position: {self._unexpected(cells, name, -limit, limit)}{hint}"
+        return "has no position" if lat == lon == 0 else (lat, lon)  # lists use 0,0 for "unknown"
 
     def _point(self, text: str) -> tuple[float, float] | None:
         if values.is_blank(text):

@@ -20,7 +20,10 @@ _IMAGE_NAME = re.compile(r"image|img|snapshot|still|picture|photo|foto|bild|jpe?
 _PAGE_NAME = re.compile(
     r"web(?!cam)|page|site|info|licen[cs]e|owner|credit|replay|player|embed|self|icon|logo"
 )
-_SECONDARY_NAME = re.compile(r"thumb|small|preview|^ref|reference|previous|ago|daylight|archive")
+_SECONDARY_NAME = re.compile(
+    r"thumb|small|preview|^ref|reference|previous|ago\b|daylight|archive|\b(?:maps?|inset|old)\b"
+)
+_CROSS_STREET = ("crossroad", "crossstreet")
 _LON_FIRST_NAME = re.compile(r"(?:lon|lng|long|longitude)lat|^xy$")
 
 
@@ -30,12 +33,14 @@ class ColumnChoice:
 
     lon_first: the pairs in the ``position`` column begin with the longitude.
     projected: the coordinates are not degrees, so the cameras get no position.
+    cross_street: a column that completes the name, which is only that of the main road.
     """
 
     columns: dict[str, str] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     lon_first: bool = False
     projected: bool = False
+    cross_street: str = ""
 
 
 def choose_columns(samples: Samples, given: Mapping[str, str | None]) -> ColumnChoice:
@@ -46,7 +51,7 @@ def choose_columns(samples: Samples, given: Mapping[str, str | None]) -> ColumnC
     fixed = {name: _existing(column, samples) for name, column in given.items() if column}
     unused = {name for name, column in given.items() if column is None}
     choice = ColumnChoice()
-    found = _addresses(samples, choice.notes)
+    found = _addresses(samples, [] if "uri" in fixed else choice.notes)
     if "uri" in fixed and found.get("snapshot") in (None, fixed["uri"]):
         found.pop("snapshot", None)
     if "position" not in fixed:
@@ -58,14 +63,20 @@ def choose_columns(samples: Samples, given: Mapping[str, str | None]) -> ColumnC
     taken = {*found.values(), *fixed.values()}
     free = {column: cells for column, cells in samples.items() if column not in taken}
     for name in COLUMNS.keys() - {"uri", "snapshot", "lat", "lon", "position", "name", "key"}:
-        if ranked := _ranked(name, free):
+        ranked = _ranked(name, free)
+        if name == "place":  # a region's number is not its name
+            ranked = [column for column in ranked if _share(free[column], str.isdecimal) < 1]
+        if ranked:
             found[name] = ranked[0]
     found |= {"name": _name(free, found), "key": _key(samples)}
     chosen = found | fixed
     choice.columns = {name: chosen[name] for name in COLUMNS if chosen.get(name)}
     for name in unused:
         choice.columns.pop(name, None)
+    if plain(choice.columns.get("name", "")) in ("mainroad", "mainstreet"):
+        choice.cross_street = next((c for c in samples if plain(c) in _CROSS_STREET), "")
     _inspect_positions(choice, samples)
+    _inspect_addresses(choice, samples)
     return choice
 
 
@@ -97,11 +108,12 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
         if not addresses or (len(addresses) < len(cells) / 2 and order is None):
             continue
         merit = (
-            not _SECONDARY_NAME.search(name),
+            not _SECONDARY_NAME.search(" ".join(words(column))),
             len(set(addresses)) > len(addresses) / 2,  # else a logo or the publisher's site
             round(math.log2(len(addresses))),
             bool(_IMAGE_NAME.search(name) or _VIDEO_NAME.search(name)),
             -(len(COLUMNS["uri"]) if order is None else order),
+            _share(addresses[:50], values.address_kind),
         )
         by_kind.setdefault(_kind(column, addresses), []).append((merit, column))
     best = {kind: max(found, key=lambda one: one[0])[1] for kind, found in by_kind.items()}
@@ -119,15 +131,39 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
         )
     if video and not image and general:
         image = general
+    if image and (rivals := _rivals(image, by_kind.get("image", []))):
+        notes.append(
+            f"Images are taken from the column {image!r}, but {rivals} could have them too. If "
+            "that is wrong, assign the other column."
+        )
     if video and image:
         return {"uri": video, "snapshot": image}
     if only := video or image or best.get(""):
         return {"uri": only}
     if "page" in best:
-        notes.append(f"The column {best['page']!r} seems to link to web pages, not to cameras.")
         return {"uri": best["page"]}
     # No valid address at all: the rows then explain what is wrong with each.
     return {"uri": next(iter(_ranked("uri", samples)), "")}
+
+
+def _rivals(chosen: str, candidates: Sequence[tuple[tuple[float, ...], str]]) -> str:
+    """Names the other columns whose merit differs from that of *chosen* only by their name."""
+    merits = {column: merit[:3] for merit, column in candidates}
+    equal = [c for c, merit in merits.items() if c != chosen and merit == merits.get(chosen)]
+    return " or ".join(map(repr, equal[:3]))
+
+
+def _inspect_addresses(choice: ColumnChoice, samples: Samples) -> None:
+    """Notes addresses that probably do not lead to live images."""
+    column = choice.columns.get("uri", "")
+    addresses = [found for cell in samples.get(column, ()) if (found := values.address_of(cell))]
+    if addresses and _kind(column, addresses) == "page":
+        choice.notes.append(f"The column {column!r} seems to link to web pages, not to cameras.")
+    elif _share(addresses, lambda one: re.match(r"http[^?]*\.(?:mp4|webm)(?:$|\?)", one)) > 0.5:
+        choice.notes.append(
+            f"The column {column!r} seems to link to video files, not to live streams. If the "
+            "list has images, assign their column as the address."
+        )
 
 
 def _kind(column: str, addresses: Sequence[str]) -> str:
@@ -206,7 +242,10 @@ def _inspect_positions(choice: ColumnChoice, samples: Samples) -> None:
         choice.lon_first = firsts if firsts != seconds else named
         if pairs and "lat" not in columns and firsts == seconds:
             order = "longitude, latitude" if choice.lon_first else "latitude, longitude"
-            choice.notes.append(f"The column {column!r} is read as {order}.")
+            choice.notes.append(
+                f"The column {column!r} seems to hold {order}. If the positions are wrong, swap "
+                "the two."
+            )
         points = [values.geometry(cell) or values.pair(cell) for cell in samples[column]]
         beyond = sum(max(map(abs, point)) > 360 for point in points if point)
         choice.projected = "lat" not in columns and beyond > len(points) / 2

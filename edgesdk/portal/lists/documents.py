@@ -19,6 +19,8 @@ from edgesdk.portal.lists.nested import rows_of
 from edgesdk.portal.lists.table import ListRow, ListTable
 from edgesdk.portal.lists.values import DECORATION, address_kind, addresses_in, is_address
 
+_TOTALS = ("numberMatched", "totalFeatures", "total_count", "nhits", "total", "count")
+
 
 def read_node_configuration(text: str) -> ListTable:
     """Reads the ``[cameras.NAME]`` tables of a node's TOML file. Raises PortalError."""
@@ -41,9 +43,17 @@ def read_json(text: str) -> ListTable:
         lines = ((number, list(map(_text, row))) for number, row in enumerate(grid, 1))
         return ListTable("JSON", read_grid(lines)[1])
     table = ListTable("JSON", rows_of(document))
-    if isinstance(document, dict) and document.get("exceededTransferLimit"):
-        table.notes.append("The server returned only a part of the list: export the whole layer.")
+    if isinstance(document, dict) and _is_partial(document):
+        table.notes.append("The server returned only a part of the list: export all of it.")
     return table
+
+
+def _is_partial(document: dict[str, Any]) -> bool:
+    """Returns whether a response of ArcGIS, WFS, Opendatasoft or a paginated API is incomplete."""
+    totals = [document.get(key) for key in _TOTALS]
+    count = sum(len(value) for value in document.values() if isinstance(value, list))
+    is_short = any(isinstance(total, int) and 0 < count < total for total in totals)
+    return is_short or bool(document.get("exceededTransferLimit") or document.get("next"))
 
 
 def _parse_json(text: str) -> Any:

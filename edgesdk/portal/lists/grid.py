@@ -77,6 +77,10 @@ def read_grid(lines: Iterable[Line], sheet: str = "") -> tuple[list[str], Iterat
         )
     at = _header_index([cells for _, cells in top])
     header = [""] * width if at < 0 else top[at][1][:MAX_COLUMNS]
+    for upper in (at, at - 1):
+        if 0 <= upper < len(top) - 1 and (joined := _two_row_header(top[upper], top[upper + 1])):
+            header, at = joined, upper + 1
+            break
     names: dict[str, None] = {}
     for index, cell in enumerate(header, 1):
         name = " ".join(cell.split())[:100] or f"column {index}"
@@ -105,6 +109,21 @@ def _header_index(top: Sequence[Sequence[str]]) -> int:
             filled = sum(bool(cell.strip()) for cell in row)
             candidates[index] = (known if known > 1 else 0, filled, known)
     return max(candidates, key=candidates.__getitem__, default=-1)
+
+
+def _two_row_header(upper: Line, lower: Line) -> list[str]:
+    """Joins a header in which a heading such as "Position" spans "Latitude" and "Longitude" in the
+    next row. Returns nothing for other rows."""
+    pairs = list(itertools.zip_longest(upper[1], lower[1], fillvalue=""))[:MAX_COLUMNS]
+    is_header = (
+        lower[0] == upper[0] + 1
+        and _known_names(upper[1]) > 0
+        and _known_names(lower[1]) > 1
+        and any(above and not below for above, below in pairs)
+        and any(below and not above for above, below in pairs)
+        and not any("://" in above + below for above, below in pairs)
+    )
+    return [below or above for above, below in pairs] if is_header else []
 
 
 def _rows(

@@ -15,17 +15,17 @@ COLUMNS = {
     "name": "name title cameraname camname commonname displayname label cameralabel nom nombre "
     "nome naam navn namn nimi nazwa nazev bezeichnung название наименование 名称 名前 이름 "
     "description locationname cameralocation location caption standort intersection camera kamera "
-    "webcam site roadway cameraid id",
+    "webcam site roadway mainroad mainstreet cameraid id",
     "lat": "lat latitude latitud latitudine breitengrad breite breedtegraad breddegrad "
-    "szerokosc широта enlem 緯度 纬度 위도 y ycoord ycoordinate northing",
+    "breidd szerokosc широта enlem 緯度 纬度 위도 y ycoord ycoordinate ypos posy gisy northing",
     "lon": "lon lng long longitude longitud longitudine langengrad laengengrad lange "
-    "lengtegraad lengdegrad długosc долгота boylam 経度 经度 經度 경도 "
-    "x xcoord xcoordinate easting",
+    "lengtegraad lengdegrad lengd długosc долгота boylam 経度 经度 經度 경도 "
+    "x xcoord xcoordinate xpos posx gisx easting",
     "position": "position coordinates coords latlon latlng geopoint2d geopoint point geometry geom "
     "thegeom wkt shape location gps",
     "heading": "heading bearing direction azimuth",
     "place": "place city town nearbyplace municipality ort stadt ville commune ciudad county "
-    "borough region state group",
+    "borough region state locality suburb municipio district regionname area group",
     "country": "country countrycode",
     "width": "width resolutionwidth imagewidth resolution",
     "height": "height resolutionheight imageheight resolution",
@@ -47,9 +47,11 @@ _RANKS = {field: names.split() for field, names in COLUMNS.items()}
 
 @lru_cache(4096)
 def words(name: str) -> tuple[str, ...]:
-    """Splits a name at punctuation and capitals, into lower-case words without accents."""
+    """Splits a name at punctuation, capitals and numbers, into lower-case words without accents."""
     bare = "".join(c for c in unicodedata.normalize("NFKD", name) if not unicodedata.combining(c))
-    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", unicodedata.normalize("NFC", bare))
+    spaced = re.sub(
+        r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=[A-Za-z])", " ", unicodedata.normalize("NFC", bare)
+    )
     return tuple(re.findall(r"[^\W_]+", spaced.lower()))
 
 

@@ -22,6 +22,7 @@ _Branches = list[tuple[str, list[Any]]]
 
 _MAX_DEPTH = 40
 _TRANSPARENT = frozenset(["properties", "attributes", "fields"])
+_CLASS_KEYS = frozenset(["$type", "@type", "__type", "_type"])
 _METADATA = re.compile(
     r"_?(?:links?|meta(?:data)?|licen[cs]es?|crs|pagination|attributions?|exchange|help)\Z", re.I
 )
@@ -73,7 +74,8 @@ class _Walk:
                 named = len(inner) > 1 and not _GENERIC.fullmatch(plain(key))
                 yield from self.search(value, key if named else group, _deeper(depth))
             elif not has_lists or self._is_placed(value):
-                yield from self.search(value, group, _deeper(depth))
+                keyed = {"id": key, **value} if len(inner) > 1 else value
+                yield from self.search(keyed, group, _deeper(depth))
 
     def _item(self, item: Any, group: str, depth: int) -> Iterator[list[tuple[str, _Cells]]]:
         if isinstance(item, list):
@@ -125,8 +127,8 @@ class _Walk:
         for key, value in node.items():
             if len(cells) >= MAX_COLUMNS:
                 return
-            if key == "type" and (value == "Feature" or point is not None):
-                continue  # GeoJSON syntax, not a type of camera
+            if key in _CLASS_KEYS or (key == "type" and (value == "Feature" or point is not None)):
+                continue  # a serialiser's or GeoJSON's syntax, not a type of camera
             if point is not None and key in ("coordinates", "x", "y"):
                 continue
             path = prefix + key[:100]

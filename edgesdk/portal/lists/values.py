@@ -19,7 +19,11 @@ _VIDEO = re.compile(
     r"^(?!http)\w+:|\.(?:m3u8|mpd|mjpe?g|mp4|flv|webm|ts|stream)(?:$|[?#/])|mjpe?g|video\.cgi", re.I
 )
 _IMAGE = re.compile(r"\.(?:jpe?g|png|gif|webp|bmp)(?:$|[?#&;])", re.I)
-_PAGE = re.compile(r"\.(?:s?html?|pdf)(?:$|[?#])|youtube\.com|youtu\.be|/embed/|/#", re.I)
+_PAGE = re.compile(
+    r"^http[^?]*?(?:\.(?:s?html?|pdf)(?:$|[?#])|youtube\.com|youtu\.be|/embed(?:$|[/?])|/#)"
+    r"|^[^:?]*\.s?html?(?:$|[?#])",
+    re.I,
+)
 DECORATION = re.compile(r"(?<![a-z])(?:icon|logo|banner|spacer|pushpin)s?(?![a-z])", re.I)
 """Matches the names of images that are not a camera's."""
 
@@ -73,6 +77,11 @@ def address_kind(address: str) -> str:
         if pattern.search(address):
             return kind
     return ""
+
+
+def is_page(address: str) -> bool:
+    """Returns whether an address seems to lead to a web page."""
+    return not address.endswith((".jpg", ".m3u8")) and bool(_PAGE.search(address))
 
 
 def number(text: str) -> float:

@@ -24,6 +24,7 @@ from edgesdk.portal.lists.values import address_of, is_address
 _MAX_CELLS = 50 * MAX_ROWS  # including the empty ones to the left of a filled cell
 _MAX_PART_BYTES = 16 << 20  # of the parts that openpyxl loads whole, such as the styles
 _LINK = re.compile(rb"<(?:\w+:)?hyperlink\s([^<>]*)>")
+_MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+\d+):[A-Z]+(\d+)"')
 _ATTRIBUTE = re.compile(rb'\b(ref|id)="([^":]*)')
 _LINK_FORMULA = re.compile(
     rb'<c r="(\w+)"[^<>]*>\s*<f[^<>]*>HYPERLINK\((?:"|&quot;)([^"<]+?)(?:"|&quot;)\s*[,;)]'
@@ -47,7 +48,7 @@ def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> Lis
         raise PortalError(f"there is no sheet {sheet[:40]!r}; sheets: {', '.join(visible)}")
     columns, rows, addresses = {}, {}, {}
     for title in [sheet] if sheet else visible:
-        lines = _lines(visible[title], _links(archive, visible[title]))
+        lines = _lines(visible[title], *_links_and_merges(archive, visible[title]))
         columns[title], below = read_grid(lines, title)
         first = list(itertools.islice(below, 200))
         addresses[title] = sum(any(map(address_of, row.cells.values())) for row in first)
@@ -90,8 +91,11 @@ def _reading() -> Iterator[None]:
         ) from None
 
 
-def _links(archive: zipfile.ZipFile, sheet: Any) -> dict[tuple[int, int], str]:
-    """Returns the hyperlinks by row and column. openpyxl omits them when it streams a sheet."""
+def _links_and_merges(
+    archive: zipfile.ZipFile, sheet: Any
+) -> tuple[dict[tuple[int, int], str], dict[int, dict[int, int]]]:
+    """Returns the hyperlinks by row and column, and the last row of each merged cell by its first
+    row and its column. openpyxl omits both when it streams a sheet."""
     with _reading():
         path = sheet._worksheet_path
         xml = read_member(archive, path)
@@ -103,21 +107,39 @@ def _links(archive: zipfile.ZipFile, sheet: Any) -> dict[tuple[int, int], str]:
             for attributes in _LINK.findall(xml):
                 link = dict(_ATTRIBUTE.findall(attributes))
                 links[link[b"ref"]] = targets.get(link.get(b"id", b"").decode(), "")
-        return {coordinate_to_tuple(cell.decode()): url for cell, url in links.items() if url}
+        merges: dict[int, dict[int, int]] = {}
+        for cell, last in _MERGED.findall(xml):
+            row, column = coordinate_to_tuple(cell.decode())
+            if int(last) > row:
+                merges.setdefault(row, {})[column] = int(last)
+        urls = {coordinate_to_tuple(cell.decode()): url for cell, url in links.items() if url}
+        return urls, merges
 
 
-def _lines(sheet: Any, links: dict[tuple[int, int], str]) -> Iterator[Line]:
+def _lines(
+    sheet: Any, links: dict[tuple[int, int], str], merges: dict[int, dict[int, int]]
+) -> Iterator[Line]:
     """Yields the rows. The target of a hyperlink becomes a cell of its own, because the linked text
-    may be the camera's name."""
+    may be the camera's name. A merged cell's text counts in each of its rows that has other
+    cells."""
     linked = sorted({column for _, column in links})[:20]
     sheet.reset_dimensions()  # some programs state wrong ones
     count = 0
+    spanning: dict[int, tuple[int, str]] = {}  # the last row and the text, by column
     with _reading():
         for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
-            count += len(values)
+            count += max(len(values), *spanning, 0)
             check_count(number, limit=1 << 20)
             check_count(count, "cells", _MAX_CELLS)
             cells = ["" if value is None else str(value) for value in values]
+            spanning = {column: span for column, span in spanning.items() if span[0] >= number}
+            if spanning and any(cells):
+                cells += [""] * (max(spanning) - len(cells))
+                for column, (_, text) in spanning.items():
+                    cells[column - 1] = text
+            for column, last in merges.get(number, {}).items():
+                if column <= len(cells):
+                    spanning[column] = last, cells[column - 1]
             for column in reversed(linked):
                 if column <= len(cells):
                     cells[column - 1 : column] = _text_and_link(

@@ -82,6 +82,7 @@ function showOptions(found) {
   options.sheet.parentElement.hidden = found.sheets.length < 2;
   const relative = [...found.mistakes, ...found.warnings].some((text) => text.includes("base URL"));
   options.base.parentElement.hidden = !relative && !options.base.value;
+  options.swap.parentElement.hidden = !found.columns.lat && !found.columns.position;
   options.overwrite.parentElement.hidden = options.overwrite.disabled || !(found.edits_kept || options.overwrite.checked);
 }
 

@@ -40,7 +40,8 @@ def _import(call: Call) -> Any:
     cameras on the portal's network, with ``user`` and ``password`` in a JSON body. A parameter such
     as ``column.uri=`` names the column that holds a field, and ``unset=`` lists fields to leave
     empty, separated by commas. ``encoding=`` and ``sheet=`` replace the detected ones, and
-    ``base=`` resolves relative addresses. ``overwrite=1`` (admins only) replaces manual edits.
+    ``base=`` resolves relative addresses. ``swap=1`` exchanges latitude and longitude.
+    ``overwrite=1`` (admins only) replaces manual edits.
     """
     query, admin = call.query, call.user.may("admin")
     target = _named_list(call)
@@ -48,6 +49,8 @@ def _import(call: Call) -> Any:
     if overwrite and not admin:
         raise PortalError("only admins may replace manual edits", status=403)
     listed = _read_list(call)
+    if not admin:
+        _avoid_playlists(listed)
     if call.user.tag:
         _confine(listed, call.user.tag, call.portal.accounts.tags())
     found = {"source": source, **_report(listed)}
@@ -83,6 +86,7 @@ def _read_list(call: Call) -> CameraList:
         encoding=query.get("encoding", ""),
         sheet=query.get("sheet", ""),
         base=query.get("base") or query.get("url", ""),
+        swap=query.get("swap") == "1",
     )
 
 
@@ -102,6 +106,17 @@ def _previewed(camera: ListedCamera) -> dict[str, Any]:
         "address": public_text(camera.uri),
         "snapshot": public_text(camera.snapshot),
     }
+
+
+def _avoid_playlists(listed: CameraList) -> None:
+    """Gives an author's cameras their image in place of a playlist, which would never be opened."""
+    for camera in listed.cameras:
+        if camera.uri.partition("?")[0].lower().endswith(".m3u8"):
+            result = "its image is used" if camera.snapshot else "it will not connect"
+            listed.warnings.append(
+                f"row {camera.row}: playlists (HLS) work only in an admin's list, so {result}"
+            )
+            camera.uri, camera.snapshot = camera.snapshot or camera.uri, ""
 
 
 def _confine(listed: CameraList, tag: str, confining: set[str]) -> None:
