@@ -6,7 +6,8 @@ The history is synthetic: cameras at 5 FPS, on each of which a track begins ever
 a line. Each hour is written once, packed as a node packs it, and hard-linked for every camera, so
 the files are in the page cache. A bicycle in the oldest hour is the rare event. The last
 hours have 1080p video at 25 FPS: H.265 on the second camera, H.264 on the others. The node is a
-real agent, and the last five minutes of results arrive after its start, so no cache has them.
+real agent. It first starts without event caches, as after an upgrade. It then starts with them, and
+five minutes of results arrive that no cache has, which is the most that a running node lags.
 Needs DuckDB, Playwright and Chromium on the PATH. With --folder, the event caches are reused.
 """
 
@@ -30,7 +31,7 @@ import av
 import duckdb
 import httpx
 import numpy as np
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import Page, sync_playwright
 
 from edgesdk.capture.recording_files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.history.archive import HOUR_NS, SECOND, Archive
@@ -156,13 +157,24 @@ def build(folder: Path, cameras: list[Path], days: int, end_ns: int) -> None:
         segment = folder / ("libx265.mp4" if camera == cameras[1] else "libx264.mp4")
         for hour_ns in (packed_ns - HOUR_NS, packed_ns, packed_ns + HOUR_NS):
             link_video(camera, segment, hour_ns)
-    began = time.process_time()
-    hours = list(Archive(folder / "history").hours())
-    for hour in hours:
+    print(f"{len(cameras) * (end_ns - first_ns) // STEP_NS:,} results")
+
+
+def build_caches(cameras: list[Path]) -> None:
+    """Builds the first camera's caches, and copies them to the others, which have its results."""
+    root = cameras[0].parent
+    for file in root.glob("*/*/*/*.events"):
+        file.unlink()
+    began, size = time.process_time(), 0
+    for hour in Archive(root).hours(cameras[0].name):
         refresh_hour(str(hour.folder))
-    size = sum(file.stat().st_size for hour in hours for file in hour.folder.glob("*.events"))
-    print(f"{len(cameras) * (end_ns - first_ns) // STEP_NS:,} results in {len(hours)} hours")
-    print(f"building all caches: {time.process_time() - began:.0f} s of CPU, {size / 1e6:.0f} MB")
+    seconds = time.process_time() - began
+    for file in cameras[0].glob("*/*/*.events"):
+        size += file.stat().st_size
+        for camera in cameras[1:]:
+            shutil.copy(file, camera / file.relative_to(cameras[0]))
+    refresh_hour(str(next(Archive(root).hours()).folder))  # the bicycle's
+    print(f"building one camera's caches: {seconds:.1f} s of CPU, {size / 1e6:.1f} MB")
 
 
 @contextmanager
@@ -195,35 +207,32 @@ def report(name: str, measure: Callable[[int], float]) -> None:
     print(f"{name:44} first {first:5.2f} s, then a median of {statistics.median(others):5.2f} s")
 
 
-def measure(url: str, cameras: list[Path]) -> None:
-    with sync_playwright() as driver:
-        browser = driver.chromium.launch(executable_path=shutil.which("chromium"))
-        page = browser.new_page()
+def listed(page: Page, url: str, selector: str = ".event") -> float:
+    """Returns the seconds from the navigation to *url* until *selector* appears."""
+    page.goto("about:blank")
+    time.sleep(1)  # the thumbnails of the previous run
+    page.goto(url, wait_until="commit")
+    found = f"() => document.querySelector('{selector}') && performance.now()"
+    return float(page.wait_for_function(found).json_value()) / 1000
 
-        def listed(path: str, selector: str) -> float:
-            page.goto("about:blank")
-            time.sleep(1)  # the thumbnails of the previous run
-            page.goto(url + path, wait_until="commit")
-            found = f"() => document.querySelector('{selector}') && performance.now()"
-            return float(page.wait_for_function(found).json_value()) / 1000
 
-        def clip(camera: Path, run: int) -> float:
-            listed(f"/events?camera={camera.name}", ".event")
-            event = page.locator(".event").nth(2 * run)
-            began = page.evaluate("performance.now()")
-            event.click()
-            playing = "() => document.querySelector('#look.rolling') && performance.now()"
-            return float(page.wait_for_function(playing).json_value() - began) / 1000
+def clip(page: Page, url: str, run: int) -> float:
+    listed(page, url)
+    event = page.locator(".event").nth(2 * run)
+    began = page.evaluate("performance.now()")
+    event.click()
+    playing = "() => document.querySelector('#look.rolling') && performance.now()"
+    return float(page.wait_for_function(playing).json_value() - began) / 1000
 
-        report("first page of events", lambda _: listed("/events", ".event"))
-        report(
-            "a class that only the oldest hour has",
-            lambda _: listed("/events?label=bicycle", ".event"),
-        )
-        report("timelines of 6 hours", lambda _: listed("/past", ".timeline .found"))
-        report("click to playback, H.264", lambda run: clip(cameras[0], run))
-        report("click to playback, H.265 (transcoded)", lambda run: clip(cameras[1], run))
-        browser.close()
+
+def measure(page: Page, url: str, cameras: list[Path]) -> None:
+    h264, h265 = (f"{url}/events?camera={camera.name}" for camera in cameras[:2])
+    rare = f"{url}/events?label=bicycle"
+    report("first page of events", lambda _: listed(page, f"{url}/events"))
+    report("a class that only the oldest hour has", lambda _: listed(page, rare))
+    report("timelines of 6 hours", lambda _: listed(page, f"{url}/past", ".timeline .found"))
+    report("click to playback, H.264", lambda run: clip(page, h264, run))
+    report("click to playback, H.265 (transcoded)", lambda run: clip(page, h265, run))
 
 
 def main() -> None:
@@ -232,19 +241,24 @@ def main() -> None:
     parser.add_argument("--cameras", type=int, default=16, choices=range(2, 65), metavar="N")
     parser.add_argument("--folder", type=Path, help="keep the history here, and reuse it")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch, sync_playwright() as driver:
         folder = (options.folder or Path(scratch)).absolute()
         cameras = [folder / "history" / f"camera{n:02}" for n in range(options.cameras)]
         end_ns = time.time_ns() - LATE_NS
         is_new = not cameras[0].exists()
+        page = driver.chromium.launch(executable_path=shutil.which("chromium")).new_page()
         if is_new:
             build(folder, cameras, options.days, end_ns)
+            with agent(folder, cameras) as url:
+                seconds = listed(page, f"{url}/events")
+                print(f"{'first page of events, without any cache':44} first {seconds:5.2f} s")
+            build_caches(cameras)
         with agent(folder, cameras) as url:
             if is_new:
                 # The cameras share this file, so it ends with its hour.
                 next_hour_ns = end_ns - end_ns % HOUR_NS + HOUR_NS
                 append_results(cameras[0], end_ns, min(end_ns + LATE_NS, next_hour_ns))
-            measure(url, cameras)
+            measure(page, url, cameras)
 
 
 if __name__ == "__main__":

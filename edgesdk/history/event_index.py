@@ -25,7 +25,8 @@ from edgesdk.history.event_cache import (
     save_cache,
     updated,
 )
-from edgesdk.history.event_summary import Box, EventSummary, StoredEvent
+from edgesdk.history.event_summary import HIDDEN_US, Box, EventSummary, StoredEvent
+from edgesdk.history.recent_results import events_since, may_mention, newest_us
 from edgesdk.history.result_worker import summarise_apart
 
 HOUR_US = 3_600_000_000
@@ -37,6 +38,8 @@ MOST_EVENTS = 5000
 _SEARCH_SECONDS = 2.0
 _INLINE_BYTES = 4 << 20
 _BATCH_HOURS = 12
+# With more uncached results than this, the first page is sought in these latest periods.
+_BACKLOG_BYTES, _RECENT_US = 4 << 20, (40_000_000, 300_000_000)
 _HEADERS, _SUMMARIES = 10_000, 256
 
 _Text = Annotated[str, msgspec.Meta(max_length=1000)]
@@ -55,6 +58,14 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     end_us: _Time = LATEST_US
     before: Position = (LATEST_US, "")
     limit: Annotated[int, msgspec.Meta(ge=1, le=MOST_EVENTS)] = 50
+
+    def selects(self, event: StoredEvent) -> bool:
+        """Returns whether *event* has the class, kind and start time that are sought."""
+        return (
+            self.start_us <= event.start_us < min(self.end_us, self.before[0] + 1)
+            and self.kind in ("", "crossing" if event.crossing else "track")
+            and (not self.label or event.label.casefold() == self.label.casefold())
+        )
 
 
 class EventRow(msgspec.Struct, kw_only=True):
@@ -116,28 +127,25 @@ class EventIndex:
         until = time.monotonic() + _SEARCH_SECONDS
         end_us = min(query.end_us, query.before[0] + 1)
         hours = self._hours(cameras, query.start_us, end_us)
+        if recent := self._recent(query, hours, node):
+            return recent
         oldest_us = min(hours, default=0)
         found: list[EventRow] = []
         labels: set[str] = set()
         notes: list[str] = []
         for begins_us, folders in hours.items():
-            rows: dict[tuple[object, ...], tuple[EventRow, ResultFiles, StoredEvent]] = {}
-            for files in (one for folder in folders for one in result_files(folder)):
+            matches: list[tuple[ResultFiles, StoredEvent]] = []
+            for files in _files_in(folders):
+                if self._lacks(files, query.label.casefold()):
+                    continue
                 # Reading ahead pays only once the newest hour has not filled the page.
                 is_first = begins_us == next(iter(hours))
                 older = (f for at, f in hours.items() if at <= begins_us)
                 header = self._header(files, islice(older, 2 if is_first else _BATCH_HOURS))
                 labels |= header.labels
                 notes += [header.error] if header.error else []
-                for event in self._matching(files, header, query, begins_us):
-                    row = _row(node, files, event)
-                    if row.position < query.before:
-                        # Applications that share a tracker report the same track.
-                        line = event.crossing and event.outputs
-                        key = row.camera, line, event.track, event.start_us, event.box
-                        rows.setdefault(key, (row, files, event))
-            newest = sorted(rows.values(), key=lambda one: one[0].position, reverse=True)
-            for row, files, event in newest[: query.limit + 1 - len(found)]:
+                matches += ((files, one) for one in self._matching(files, header, query, begins_us))
+            for row, files, event in _newest(node, matches, query)[: query.limit + 1 - len(found)]:
                 row.end_us = self._end_of(event, files, begins_us)
                 found.append(row)
             if len(found) > query.limit:
@@ -158,7 +166,7 @@ class EventIndex:
         for begins_us, folders in hours.items():
             if time.monotonic() > until:
                 return found, False
-            for files in (one for folder in folders for one in result_files(folder)):
+            for files in _files_in(folders):
                 older = (f for at, f in hours.items() if at <= begins_us)
                 summary = self._header(files, islice(older, _BATCH_HOURS)).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
@@ -166,6 +174,63 @@ class EventIndex:
                 inside = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
                 found.setdefault(_camera(files), []).extend(inside)
         return found, True
+
+    def _recent(
+        self, query: EventQuery, hours: Mapping[int, list[str]], node: str
+    ) -> FoundEvents | None:
+        """Returns a first page from the last minutes alone, if the caches are far behind."""
+        if query.before[0] < LATEST_US or query.end_us < LATEST_US or not hours:
+            return None
+        top_us = next(iter(hours))
+        pipelines: dict[tuple[str, str], list[ResultFiles]] = {}
+        for folder in hours[top_us]:
+            for files in _files_in([folder, _other_hour(folder, top_us - HOUR_US)]):
+                pipelines.setdefault((_camera(files), files.app), []).append(files)
+        headers = {files: self._stored_header(files) for one in pipelines.values() for files in one}
+        unread = [files.lines - (header.read if header else 0) for files, header in headers.items()]
+        lacking = (self._lacks(files, query.label.casefold()) for files in headers if files.lines)
+        if sum(unread) <= _BACKLOG_BYTES or all(lacking):
+            return None
+        # Cameras that have stopped before the newest hour may still have the latest events.
+        for files in _files_in(hours.get(top_us - HOUR_US, ())):
+            pipelines.setdefault((_camera(files), files.app), [files])
+        last_us = max(newest_us(one[0]) for one in pipelines.values())
+        is_slow = max(unread) > _INLINE_BYTES
+        for since_us in (last_us - span_us for span_us in _RECENT_US[: 1 + is_slow]):
+            recent: list[tuple[ResultFiles, StoredEvent]] = []
+            for one in pipelines.values():
+                events = events_since(one, since_us)
+                if events is None or since_us - HIDDEN_US < top_us - HOUR_US:
+                    return None
+                recent += ((one[0], event) for event in events)
+            matches = [one for one in recent if query.selects(one[1])]
+            rows = [row for row, *_ in _newest(node, matches, query)]
+            labels = {event.label for _, event in recent}
+            labels = labels.union(*(header.labels for header in headers.values() if header))
+            if len(rows) > query.limit:
+                return FoundEvents(rows[: query.limit], rows[query.limit - 1].position, labels, [])
+            if rows and is_slow:
+                return FoundEvents(rows, (since_us, ""), labels, [])
+        return None
+
+    def _lacks(self, files: ResultFiles, label: str) -> bool:
+        """Returns True if *files* have uncached lines, and certainly no event of class *label*."""
+        if not label or not files.lines:
+            return False
+        header = self._stored_header(files) or CacheHeader()
+        return (
+            header.packed == files.packed
+            and files.lines - header.read > _INLINE_BYTES // 64
+            and label not in map(str.casefold, header.labels)
+            and not may_mention(files, header.read, label)
+        )
+
+    def _stored_header(self, files: ResultFiles) -> CacheHeader | None:
+        """Returns the most advanced header that applies to *files*, and reads no results."""
+        kept = self._summaries.get((files.folder, files.app))
+        found = (one for one in (kept and kept.header, read_header(files)) if one)
+        valid = (header for header in found if applies_to(header, files))
+        return max(valid, key=lambda header: header.read, default=None)
 
     def _hours(self, cameras: Sequence[str], start_us: int, end_us: int) -> Mapping[int, list[str]]:
         found: dict[int, list[str]] = {}
@@ -190,12 +255,7 @@ class EventIndex:
             before = self._outline(files, begins_us - HOUR_US)
             begun = before.events if before.is_continued_by(header.outline) else []
         for event in self._cached(files).summary.events:
-            if (
-                query.start_us <= event.start_us < min(query.end_us, query.before[0] + 1)
-                and query.kind in ("", "crossing" if event.crossing else "track")
-                and (not label or event.label.casefold() == label)
-                and not any(other.is_continued_by(event) for other in begun)
-            ):
+            if query.selects(event) and not any(other.is_continued_by(event) for other in begun):
                 yield event
 
     def _end_of(self, event: StoredEvent, files: ResultFiles, begins_us: int) -> int:
@@ -212,10 +272,10 @@ class EventIndex:
 
     def _outline(self, like: ResultFiles, begins_us: int) -> EventSummary:
         """Returns the outline of the same camera and application in another hour."""
-        hour = time.strftime("%Y-%m-%d/%H", time.gmtime(begins_us // 1_000_000))
-        for files in result_files(f"{like.folder.rsplit('/', 2)[0]}/{hour}"):
+        for files in result_files(_other_hour(like.folder, begins_us)):
             if files.app == like.app:
-                everywhere = ([str(folder)] for folder in self._archive.root.glob(f"*/{hour}"))
+                same_hour = self._archive.root.glob(f"*/{_hour_name(begins_us)}")
+                everywhere = ([str(folder)] for folder in same_hour)
                 return self._header(files, everywhere).outline
         return EventSummary()
 
@@ -282,6 +342,33 @@ def _is_expensive(files: ResultFiles, cached: CachedEvents | None) -> bool:
     if cached is None:
         return bool(files.packed) or files.lines > _INLINE_BYTES
     return files.lines - cached.header.read > _INLINE_BYTES
+
+
+def _files_in(folders: Iterable[str]) -> Iterator[ResultFiles]:
+    return (files for folder in folders for files in result_files(folder))
+
+
+def _hour_name(begins_us: int) -> str:
+    return time.strftime("%Y-%m-%d/%H", time.gmtime(begins_us // 1_000_000))
+
+
+def _other_hour(folder: str, begins_us: int) -> str:
+    return f"{folder.rsplit('/', 2)[0]}/{_hour_name(begins_us)}"
+
+
+def _newest(
+    node: str, matches: Iterable[tuple[ResultFiles, StoredEvent]], query: EventQuery
+) -> list[tuple[EventRow, ResultFiles, StoredEvent]]:
+    """Returns the *matches* that follow the previous page, in order and each once."""
+    rows: dict[tuple[object, ...], tuple[EventRow, ResultFiles, StoredEvent]] = {}
+    for files, event in matches:
+        row = _row(node, files, event)
+        # Applications that share a tracker report the same track.
+        line = event.crossing and event.outputs
+        key = row.camera, line, event.track, event.start_us, event.box
+        rows.setdefault(key, (row, files, event))
+    later = (one for one in rows.values() if one[0].position < query.before)
+    return sorted(later, key=lambda one: one[0].position, reverse=True)
 
 
 def _camera(files: ResultFiles) -> str:

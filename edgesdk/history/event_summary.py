@@ -20,7 +20,7 @@ PEAK_US = 5_000_000
 
 # The tracker keeps a hidden track for 30 s by default, and for at least three frames. An id that
 # returns after both belongs to a new tracker, as after a reload.
-_HIDDEN_US, _HIDDEN_FRAMES = 35_000_000, 3
+HIDDEN_US, HIDDEN_FRAMES = 35_000_000, 3
 _NEVER = -1
 
 Box = tuple[float, float, float, float]
@@ -119,8 +119,8 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
             and _NEVER not in (self.after, later.before)
             and not set(self.outputs).isdisjoint(later.outputs)
             and (
-                later.start_us - self.end_us <= _HIDDEN_US
-                or self.after + later.before <= _HIDDEN_FRAMES
+                later.start_us - self.end_us <= HIDDEN_US
+                or self.after + later.before <= HIDDEN_FRAMES
             )
         )
 
@@ -230,7 +230,7 @@ def highest(peaks: Any, step_us: int) -> list[tuple[int, int]]:
 
 
 def _is_near(frames: int, apart_us: int) -> bool:
-    return frames != _NEVER and (frames <= _HIDDEN_FRAMES or apart_us <= _HIDDEN_US)
+    return frames != _NEVER and (frames <= HIDDEN_FRAMES or apart_us <= HIDDEN_US)
 
 
 def _identity(event: StoredEvent) -> tuple[Any, ...]:
@@ -259,7 +259,7 @@ def _split_tracks(results: ResultColumns, runs: Column, found: Sightings) -> lis
         return []
     order = np.lexsort((found.frame, found.track, runs[found.frame]))
     frames = found.frame[order]
-    hidden = (np.diff(results.utc_us[frames]) > _HIDDEN_US) & (np.diff(frames) > _HIDDEN_FRAMES + 1)
+    hidden = (np.diff(results.utc_us[frames]) > HIDDEN_US) & (np.diff(frames) > HIDDEN_FRAMES + 1)
     another = (np.diff(found.track[order]) != 0) | (np.diff(runs[frames]) != 0)
     return np.split(order, np.flatnonzero(hidden | another) + 1)
 

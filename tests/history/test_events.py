@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from edgesdk.history import event_cache, event_index
+from edgesdk.history import event_cache, event_index, recent_results
 from edgesdk.history.archive import Archive
 from edgesdk.history.forgetting import forget_span
 from edgesdk.history.page import PastPage
@@ -173,3 +173,26 @@ def test_long_and_short_timelines_show_the_same_periods(tmp_path: Path) -> None:
     expected = [(TOP - 3 * SECOND, TOP + 39 * 10**8), (TOP + 300 * SECOND, TOP + 3019 * 10**8)]
     for reach in (HOUR // 2, DAY):
         assert Archive(tmp_path).recorded("door", TOP - reach, TOP + reach) == expected
+
+
+@pytest.mark.parametrize("slow", [False, True])
+def test_a_first_page_from_the_last_minutes_equals_that_of_whole_hours(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
+) -> None:
+    for second in range(-200, 20):
+        tracks = {1: "car", 100 + second // 7: "person"} | ({2: "dog"} if second % 30 == 0 else {})
+        store_tracks(tmp_path / "door", seen(TOP + second * SECOND, 1, tracks))
+    # A motion gate leaves long pauses, and this camera's results end in the previous hour.
+    store_tracks(tmp_path / "yard", [(TOP - s * SECOND, {1: "cat"}) for s in (900, 9)])
+    store_tracks(tmp_path / "yard", seen(TOP - 4 * SECOND, 2, {2: "Fox"}))
+    expected = events(tmp_path)
+    monkeypatch.setattr(event_index, "_BACKLOG_BYTES", 0)
+    monkeypatch.setattr(event_index, "_INLINE_BYTES", 0 if slow else 1 << 20)
+    monkeypatch.setattr(recent_results, "_BLOCK_BYTES", 500)
+    with monkeypatch.context() as patch:
+        patch.delattr(event_index.EventIndex, "_cached")
+        assert events(tmp_path, limit=50 if slow else 5) == expected[-7 if slow else -5 :]
+        assert not slow or events(tmp_path, label="zebra") == []
+    monkeypatch.setattr(event_index, "_INLINE_BYTES", 1 << 16)
+    assert events(tmp_path, label="fox") == [("Fox", 2, -4, -3)]
+    assert events(tmp_path, label="dog") == [("dog", 2, -180, 0)]
