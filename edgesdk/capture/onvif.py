@@ -59,6 +59,7 @@ class OnvifStream:
 
     channel: the token of its video source, which tells a recorder's inputs or a camera's lenses
     apart; empty for the first source.
+    number: the position of that source among all of the device, including unused ones, from 1.
     """
 
     name: str
@@ -67,6 +68,7 @@ class OnvifStream:
     width: int
     height: int
     channel: str = ""
+    number: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +154,9 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
     answer = media.ask(namespace, "GetProfiles", "<Type>All</Type>" if is_media2 else "")
     profiles = _all(answer, "Profiles")[:_MAX_PROFILES]
     sources = _all(answer, "VideoSource" if is_media2 else "VideoSourceConfiguration")
-    first_source = _text(sources[0], "SourceToken") if sources else ""
+    with suppress(*_FAILURES):  # a recorder's unused inputs have no profile
+        sources[:0] = _all(media.ask(namespace, "GetVideoSourceConfigurations"), "Configurations")
+    tokens = list(dict.fromkeys(_text(source, "SourceToken") for source in sources))
     found = []
     failure: Exception = ValueError("no profile has a video encoder; add one in its settings")
     for profile in profiles:
@@ -172,9 +176,9 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
             continue
         codec, *size = (_text(encoder[0], name) if encoder else "" for name in _ENCODER_FIELDS)
         width, height = (int(text) if text.isdecimal() else 0 for text in size)
-        token = _text(source[0], "SourceToken") if source else ""
-        channel = "" if token == first_source else token
-        found.append(OnvifStream(_text(profile, "Name"), uri, codec, width, height, channel))
+        index = tokens.index(_text(source[0], "SourceToken")) if source else 0
+        name, channel = _text(profile, "Name"), tokens[index] if index else ""
+        found.append(OnvifStream(name, uri, codec, width, height, channel, index + 1))
     if not found:
         raise failure
     return found
@@ -206,6 +210,7 @@ class _Service:
         self._client, self._url = client, url
         self._user, self._password = user, password
         self._ahead = datetime.timedelta()
+        self._uses_token = True
 
     def candidates(self, advertised: str) -> list[_Service]:
         """Returns where another service of this device may be, the likeliest first.
@@ -243,15 +248,30 @@ class _Service:
         self, namespace: str, question: str, arguments: str = "", *, login: bool = True
     ) -> ElementTree.Element:
         """Returns the response envelope. Raises ParseError, or httpx.HTTPError for any fault."""
-        header = self._header() if login and self._user else ""
+        call = f'<{question} xmlns="{namespace}">{arguments}</{question}>'
+        login = login and bool(self._user)
+        response, data = self._post(call, login=login, token=login and self._uses_token)
+        refused = _is_refusal(response, data)
+        if refused and login and self._uses_token and response.status_code != 401:
+            # A device that has only HTTP digest may send its challenge only without a token.
+            response, data = self._post(call, login=True, token=False)
+            self._uses_token = refused = _is_refusal(response, data)
+        if refused:
+            has_login = "wrong user name or password"
+            raise _Refused(has_login if self._user else "a user name and password are required")
+        answer = read_xml(data)
+        if response.status_code != 200:
+            raise httpx.HTTPError(_text(answer, "Text") or f"HTTP status {response.status_code}")
+        return answer
+
+    def _post(self, call: str, *, login: bool, token: bool) -> tuple[httpx.Response, bytes]:
         body = (
             '<?xml version="1.0" encoding="utf-8"?>'
             '<s:Envelope xmlns:s="http://www.w3.org/2003/05/soap-envelope">'
-            f'{header}<s:Body><{question} xmlns="{namespace}">{arguments}</{question}></s:Body>'
-            "</s:Envelope>"
+            f"{self._header() if token else ''}<s:Body>{call}</s:Body></s:Envelope>"
         )
         headers = {"Content-Type": "application/soap+xml; charset=utf-8"}
-        auth = CameraLogin(self._user, self._password) if login and self._user else None
+        auth = CameraLogin(self._user, self._password) if login else None
         data, end = b"", time.monotonic() + _ANSWER_S
         with self._client.stream(
             "POST", self._url, content=body.encode(), headers=headers, auth=auth
@@ -260,13 +280,7 @@ class _Service:
                 data += chunk
                 if len(data) > ANSWER_BYTES_MAX or time.monotonic() > end:
                     raise httpx.DecodingError("the ONVIF response is too large")
-        if response.status_code in (401, 403) or b"NotAuthorized" in data:
-            has_login = "wrong user name or password"
-            raise _Refused(has_login if self._user else "a user name and password are required")
-        answer = read_xml(data)
-        if response.status_code != 200:
-            raise httpx.HTTPError(_text(answer, "Text") or f"HTTP status {response.status_code}")
-        return answer
+        return response, data
 
     def _header(self) -> str:
         """Makes WS-Security's user name token, with the password as a digest."""
@@ -284,6 +298,10 @@ class _Service:
             f'<Created xmlns="{_SECURITY}-wssecurity-utility-1.0.xsd">{created}</Created>'
             "</UsernameToken></Security></s:Header>"
         )
+
+
+def _is_refusal(response: httpx.Response, data: bytes) -> bool:
+    return response.status_code in (401, 403) or b"NotAuthorized" in data
 
 
 def read_xml(data: bytes) -> ElementTree.Element:

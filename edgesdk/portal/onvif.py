@@ -16,9 +16,10 @@ import ifaddr
 
 from edgesdk.capture.onvif import OnvifCamera, OnvifStream, ask_onvif_service, read_xml
 from edgesdk.errors import PortalError
+from edgesdk.portal.camera_addresses import public_text
 from edgesdk.redaction import split_url
 
-__all__ = ["find_cameras", "onvif_list"]
+__all__ = ["find_cameras", "onvif_list", "unusable_devices"]
 
 _GROUP = ("239.255.255.250", 3702)
 _MOST = 2000
@@ -143,6 +144,16 @@ def onvif_list(user: str, password: str, seconds: float = 3.0) -> bytes:
     return json.dumps(found).encode()
 
 
+def unusable_devices(listed: bytes) -> dict[str, str]:
+    """Returns the name and the problem of each device in the result of :func:`onvif_list` that has
+    no stream, by the label of its row."""
+    return {
+        f"row {number}": public_text(f"{row['name']}: {row['problem']}")[:300]
+        for number, row in enumerate(json.loads(listed), 1)
+        if "problem" in row
+    }
+
+
 def _rows(service: str, camera: OnvifCamera, login: str) -> list[dict[str, object]]:
     """Returns each channel's largest stream. A device without streams becomes an invalid row."""
     device = urlsplit(service)
@@ -152,7 +163,7 @@ def _rows(service: str, camera: OnvifCamera, login: str) -> list[dict[str, objec
     for stream in camera.streams:
         channels.setdefault(stream.channel, []).append(stream)
     rows = []
-    for number, (channel, streams) in enumerate(channels.items(), 1):
+    for channel, streams in channels.items():
         # Media gives no size for H.265. Listed first, such a stream is the main one.
         main = max(streams, key=lambda s: s.width * s.height) if streams[0].width else streams[0]
         uri = split_url(main.uri)
@@ -163,7 +174,7 @@ def _rows(service: str, camera: OnvifCamera, login: str) -> list[dict[str, objec
             row
             | {
                 "key": f"{device.netloc}/{channel}" if channel else device.netloc,
-                "name": f"{name} channel {number}" if len(channels) > 1 else name,
+                "name": f"{name} channel {main.number}" if channel or len(channels) > 1 else name,
                 "url": uri._replace(netloc=f"{login}{place}").geturl(),
                 "width": main.width,
                 "height": main.height,

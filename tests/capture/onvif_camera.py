@@ -6,6 +6,7 @@ import base64
 import datetime
 import hashlib
 import re
+import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -36,6 +37,23 @@ def _fault(code: str) -> tuple[int, str]:
     return 400, _tags("s", Fault=_tags("s", Subcode=f"ter:{code}", Reason=_tags("s", Text=code)))
 
 
+def _call(request: str) -> tuple[str, str]:
+    """Returns the operation and its namespace."""
+    return re.findall(r'<s:Body><(\w+) xmlns="([^"]+)"', request)[0]
+
+
+def _is_digest_right(authorization: str, user: str, password: str) -> bool:
+    """Verifies an answer to the mock's challenge, after RFC 2617."""
+
+    def md5(*parts: object) -> str:
+        return hashlib.md5(":".join(map(str, parts)).encode()).hexdigest()
+
+    said = dict(re.findall(r'(\w+)="?([^",]*)', authorization))
+    middle = "n", said.get("nc"), said.get("cnonce"), "auth"
+    expected = md5(md5(user, "r", password), *middle, md5("POST", said.get("uri")))
+    return said.get("response") == expected
+
+
 def _profile(profile: Profile, namespace: str, request: str) -> str:
     source = _tags("tt", SourceToken=profile.source)
     size = _tags("tt", Width=profile.width, Height=profile.width * 9 // 16)
@@ -62,18 +80,25 @@ def onvif_camera(
     services: Sequence[str] = (),
     media_apart: bool = False,
     host: str = "127.0.0.1",
+    digest: bool = False,
+    inputs: Sequence[str] = (),
+    tls: ssl.SSLContext | None = None,
 ) -> Iterator[int]:
     """Serves the device service on a free port of *host*, which it yields.
 
     Its clock is at 2 January 2011, and a login must be of that time. strict: its clock is right,
     and every request needs a login. services: what GetServices lists; without any, it knows only
     GetCapabilities and Media. media_apart: the media services have a port of their own.
+    digest: it accepts only HTTP digest, and answers a user name token with a fault. inputs: all
+    its video sources. tls: it serves only HTTPS.
     """
     profiles = [Profile("mainStream", stream)] if isinstance(stream, str) else stream
     today = f"{datetime.datetime.now(datetime.timezone.utc):%Y-%m-}"
     day = today if strict else "2011-01-02T03:0"
 
-    def is_right(request: str) -> bool:
+    def is_right(request: str, authorization: str) -> bool:
+        if digest:
+            return _is_digest_right(authorization, user, password) and "<Nonce>" not in request
         found = dict(re.findall("<(Username|Password|Nonce|Created)(?: [^>]*)?>([^<]*)<", request))
         if found.get("Username") != user or not found["Created"].startswith(day):
             return False
@@ -82,7 +107,7 @@ def onvif_camera(
 
     def device_answer(question: str) -> str | None:
         # Behind NAT, a device advertises a host that its clients cannot reach.
-        media = f"http://camera.invalid:{ports[-1]}/onvif/Media"
+        media = f"{'https' if tls else 'http'}://camera.invalid:{ports[-1]}/onvif/Media"
         clock = _tags(
             "tt",
             Time=_tags("tt", Hour=3, Minute=4, Second=5),
@@ -96,14 +121,20 @@ def onvif_camera(
             "GetCapabilities": _tags("tt", Media=_tags("tt", XAddr=media)),
         }.get(question)
 
-    def answer(question: str, namespace: str, request: str, port: int) -> tuple[int, str]:
-        if (strict or question not in _OPEN) and not is_right(request):
-            return _fault("NotAuthorized")
+    def answer(request: str, authorization: str, port: int) -> tuple[int, str]:
+        if (strict or _call(request)[0] not in _OPEN) and not is_right(request, authorization):
+            return (401, "") if digest and "<Nonce>" not in request else _fault("NotAuthorized")
+        return result(*_call(request), request, port)
+
+    def result(question: str, namespace: str, request: str, port: int) -> tuple[int, str]:
         if namespace == _DEVICE:
             found = device_answer(question)
             return (200, found) if found else _fault("ActionNotSupported")
         if port != ports[-1] or namespace not in (services or [MEDIA]):
             return _fault("ActionNotSupported")
+        if question == "GetVideoSourceConfigurations":
+            sources = (_tags("tt", SourceToken=token) for token in inputs)
+            return 200, "".join(_tags("m", Configurations=source) for source in sources)
         if question == "GetProfiles":
             return 200, "".join(_profile(one, namespace, request) for one in profiles)
         asked = next(one for one in profiles if f">{one.name}<" in request)
@@ -117,14 +148,16 @@ def onvif_camera(
 
         def do_POST(self) -> None:
             request = self.rfile.read(int(self.headers["Content-Length"])).decode()
-            ((question, namespace),) = re.findall(r'<s:Body><(\w+) xmlns="([^"]+)"', request)
-            code, body = answer(question, namespace, request, self.server.server_address[1])
+            authorization = self.headers.get("Authorization", "")
+            code, body = answer(request, authorization, self.server.server_address[1])
             envelope = (
                 '<s:Envelope xmlns:s="http://www.w3.org/2003/05/soap-envelope" '
                 'xmlns:tt="http://www.onvif.org/ver10/schema" '
-                f'xmlns:m="{namespace}"><s:Body>{body}</s:Body></s:Envelope>'
+                f'xmlns:m="{_call(request)[1]}"><s:Body>{body}</s:Body></s:Envelope>'
             ).encode()
             self.send_response(code)
+            if code == 401:
+                self.send_header("WWW-Authenticate", 'Digest realm="r", nonce="n", qop="auth"')
             self.send_header("Content-Length", str(len(envelope)))
             self.end_headers()
             self.wfile.write(envelope)
@@ -133,6 +166,8 @@ def onvif_camera(
         ports = []
         for _ in range(1 + media_apart):
             server = stack.enter_context(ThreadingHTTPServer((host, 0), Service))
+            if tls:
+                server.socket = tls.wrap_socket(server.socket, server_side=True)
             Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
             stack.callback(server.shutdown)
             ports.append(server.server_address[1])

@@ -115,6 +115,23 @@ def test_each_channel_becomes_a_camera_with_its_largest_stream(monkeypatch):
     ]
 
 
+def test_the_preview_numbers_inputs_and_names_devices_that_failed(portal, monkeypatch):
+    used = [Profile(f"p{n}", f"rtsp://127.0.0.1:1/{n}", source=f"in{n}") for n in (3, 16)]
+    inputs = [f"in{n}" for n in range(1, 17)]
+    with (
+        onvif_camera("me", "other", "rtsp://127.0.0.1:1/x") as locked,
+        onvif_camera("me", "pw", used, services=[MEDIA2], inputs=inputs, digest=True) as recorder,
+    ):
+        services = [
+            [f"http://127.0.0.1:{port}/onvif/device_service"] for port in (locked, recorder)
+        ]
+        monkeypatch.setattr(onvif, "_discover", lambda seconds: services)
+        login = {"user": "me", "password": "pw"}
+        found = portal.client("admin").post("/api/imports?source=a&onvif=1", json=login).json()
+    assert [row["name"].split()[-1] for row in found["preview"]] == ["3", "16"]
+    assert found["mistakes"] == ["row 1: 127.0.0.1: wrong user name or password"]
+
+
 def test_all_advertised_ports_are_tried_on_the_sender_only():
     addresses = "https://10.0.0.5/d http://[fe80::1]:81/d ftp://x/ http://10.0.0.5:8000/onvif/d"
     answer = f'<XAddrs xmlns="discovery">{addresses}</XAddrs>'.encode()

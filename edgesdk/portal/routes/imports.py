@@ -12,7 +12,7 @@ from edgesdk.portal.camera_list import COLUMNS, CameraList, ListedCamera, read_c
 from edgesdk.portal.fetch import fetch
 from edgesdk.portal.lists.encoding import ENCODINGS
 from edgesdk.portal.lists.table import MAX_BYTES
-from edgesdk.portal.onvif import onvif_list
+from edgesdk.portal.onvif import onvif_list, unusable_devices
 from edgesdk.portal.ownership import Owned
 from edgesdk.portal.routes.call import Call, Route
 
@@ -67,7 +67,7 @@ def _import(call: Call) -> Any:
 
 def _read_list(call: Call) -> CameraList:
     query, admin = call.query, call.user.may("admin")
-    data = call.body
+    data, problems = call.body, {}
     if query.get("url"):
         data = fetch(query["url"], trusted=admin, most_bytes=MAX_BYTES)
     elif query.get("onvif") == "1":
@@ -77,9 +77,10 @@ def _read_list(call: Call) -> CameraList:
             )
         login = call.read(_Login)
         data = onvif_list(login.user, login.password)
+        problems = unusable_devices(data)
     columns: dict[str, str | None] = dict.fromkeys(query.get("unset", "").split(","))
     columns |= {name: query[f"column.{name}"] for name in COLUMNS if query.get(f"column.{name}")}
-    return read_camera_list(
+    listed = read_camera_list(
         data,
         columns=columns,
         local=admin,
@@ -88,6 +89,10 @@ def _read_list(call: Call) -> CameraList:
         base=query.get("base") or query.get("url", ""),
         swap=query.get("swap") == "1",
     )
+    for index, mistake in enumerate(listed.mistakes):
+        if (row := mistake.partition(":")[0]) in problems:
+            listed.mistakes[index] = f"{row}: {problems[row]}"
+    return listed
 
 
 def _report(listed: CameraList) -> dict[str, Any]:
