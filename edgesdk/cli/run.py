@@ -153,7 +153,10 @@ def run(
                 show_node(made[0], duration=duration, quiet=as_json)
         finally:
             if made and not interrupts.left_behind:
+                from edgesdk.scripts.sandbox import finish_scripts
+
                 made[0].close()
+                finish_scripts()
         summary = made[0].summary() if made else NOTHING
     if as_json:
         print_line(summary)

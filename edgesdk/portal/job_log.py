@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -12,7 +12,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-__all__ = ["JobLog", "LogEntry"]
+from edgesdk.scripts.sandbox import LAST_OUTPUT
+
+__all__ = ["JobLog", "LogEntry", "last_output"]
 
 _ENTRIES = 200
 _ENTRY_CHARACTERS = 4000
@@ -25,6 +27,22 @@ class LogEntry(NamedTuple):
     camera: str
     text: str
     failed: bool
+
+
+def last_output(process_log: str, records: Sequence[Mapping[str, Any]]) -> list[LogEntry]:
+    """Returns what scripts printed after their streams ended, which only the log of the job's
+    process has. A script does not know its camera, so its last frame is looked up in *records*."""
+    lines = [(int(at), text) for at, text in LAST_OUTPUT.findall(process_log) if len(at) < 18]
+    # The time has passed through a float, so it may be off by a microsecond.
+    cameras = {
+        record["captured"]["utc_ns"] // 1000 + error: record["camera"]
+        for error in (-1, 1, 0)
+        for record in records
+    }
+    return [
+        LogEntry(datetime.fromtimestamp(at / 1e6, timezone.utc), cameras.get(at, ""), text, False)
+        for at, text in lines
+    ]
 
 
 class JobLog:

@@ -10,14 +10,17 @@ from typing import Any
 
 from edgesdk.portal.camera_errors import camera_error, without_addresses
 from edgesdk.portal.cameras import Cameras
+from edgesdk.portal.job_log import last_output
 from edgesdk.portal.job_process import JobProcess
 from edgesdk.portal.job_rows import ACTIVE, described
 from edgesdk.portal.results import course, failures, newest, numbers_of, pictures_of
+from edgesdk.scripts.sandbox import LAST_OUTPUT
 
 __all__ = ["job_document", "job_log", "names_of"]
 
 _SHOWN = 300
 _LOG_LINES = 500
+_LAST_OUTPUT_BYTES, _OWN_CHARACTERS = 64 << 10, 4000
 # The process announces its own port, which only the portal can use.
 _URL_LINE = re.compile(r"^metrics, health and previews: .*\n", re.MULTILINE)
 _ENDS = ("ok", "late", "dropped", "failed")
@@ -41,14 +44,20 @@ def job_log(cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: b
     """Returns the end of what the job's script printed, and its errors, with UTC times and camera
     names. Admins also get the end of the log of the job's process."""
     lines = []
-    if entries := process.log.entries():
+    own = process.last_words(_LAST_OUTPUT_BYTES)
+    entries = process.log.entries()
+    if row["state"] not in ACTIVE and LAST_OUTPUT.search(own):
+        entries += last_output(own, newest(process.results))
+    if entries:
         names = names_of(cameras, row)
         reasons = cameras.reasons(json.loads(row["cameras"]), admin=admin)
         for entry in entries:
             text = reasons(entry.text) if entry.failed else entry.text
-            prefix = f"{entry.time:%H:%M:%S}Z [{names.get(entry.camera, {}).get('name')}]"
+            name = names.get(entry.camera, {}).get("name", "unknown camera")
+            prefix = f"{entry.time:%H:%M:%S}Z [{name}]"
             lines += [f"{prefix} {line}\n" for line in text.splitlines()[-_LOG_LINES:]]
-    own = without_addresses(_URL_LINE.sub("", process.last_words())) if admin else ""
+    own = LAST_OUTPUT.sub("", _URL_LINE.sub("", own))[-_OWN_CHARACTERS:]
+    own = without_addresses(own) if admin else ""
     return own + "".join(lines[-_LOG_LINES:])
 
 

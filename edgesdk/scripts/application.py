@@ -76,7 +76,7 @@ class Script:
             if self._process is None or self._process.ended:
                 self._end()
                 self._process = ScriptProcess(self._path, program_folder(self._path) or self._path)
-                self._end = weakref.finalize(self, self._process.close)
+                self._end = weakref.finalize(self, self._process.finish)
             return edge.Measurement("script", self._process.look(header, image))
         except ProgramError as error:
             now = time.monotonic()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
 import platform
 import re
@@ -14,9 +15,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +39,13 @@ ANSWER_BYTES = 8 << 20
 VALUE_BYTES = 256 << 10
 KEEP_OUTPUT = b"# edgesdk: keep-output"
 """A script with this line gets what it prints added to its results, as the field ``stdout``."""
+LAST_OUTPUT = re.compile(r"^.*edgesdk\.scripts\.sandbox: after frame (\d+): (.*)\n", re.MULTILINE)
+"""Matches a log line with output that no result can carry, because the stream has ended. Its
+groups are the capture time of the last frame in UTC microseconds, and the text."""
 
+_log = logging.getLogger(__name__)
+_printing: set[ScriptProcess] = set()  # those that run and keep their output
+_EXIT_S = 3.0
 _LEVELS = 32
 _PRINTED = 2000  # bytes per frame
 _WORDS, _PIPE = 4096, 1 << 16
@@ -150,9 +158,18 @@ def _printable(output: bytes) -> str:
     return re.sub(r"[^\t\n -~\xa0-\U0010ffff]", "?", text).rstrip()
 
 
+def finish_scripts() -> None:
+    """Ends the streams of all scripts that keep their output, and waits until it is logged. Call
+    this before the process exits, which would kill them."""
+    running = list(_printing)
+    for process in running:
+        process.finish()
+    for process in running:
+        process.join()
+
+
 class ScriptProcess:
-    """Runs a script on one camera. Not thread-safe. The process exits with the thread that created
-    it.
+    """Runs a script on one camera. Not thread-safe. The script cannot outlive this process.
 
     *shown* is the path visible in the sandbox: the script's folder, or only the script. Raises
     ProgramError if the script does not start reading its camera.
@@ -165,8 +182,15 @@ class ScriptProcess:
         told, tells = os.pipe()
         processors = sorted(os.sched_getaffinity(0))
         processor = processors[next(_turns) % len(processors)]
+        self._script = script
+        self._socket = ours
+        self._words = self._printed = b""
+        self._reading = threading.Lock()
+        self._last_frame_us = 0
+        self._exit_by: float | None = None
         with theirs:
-            self._process = subprocess.Popen(
+            start = partial(
+                subprocess.Popen,
                 [
                     *_FIRST_TO_GO,
                     *_sandbox(*_python(), shown, told_by=tells),
@@ -179,18 +203,15 @@ class ScriptProcess:
                 env={**_ENVIRONMENT, SOCKET: str(theirs.fileno())},
                 start_new_session=True,
             )
+            started: Future[None] = Future()
+            self._listener = threading.Thread(
+                target=self._listen, args=(start, started), name="script words", daemon=True
+            )
+            self._listener.start()
+            started.result()
         os.close(tells)
         self._pid = _child(told)
         helpers.add(self._pid)
-        self._script = script
-        self._socket = ours
-        self._words = self._printed = b""
-        self._reading = threading.Lock()
-        assert self._process.stdout is not None
-        self._output = self._process.stdout
-        os.set_blocking(self._output.fileno(), False)
-        self._listener = threading.Thread(target=self._listen, name="script words", daemon=True)
-        self._listener.start()
         with self._within(START_S, f"did not start reading its camera within {START_S:g} s"):
             self.ended = self._answer().ended
         if self.ended:
@@ -209,9 +230,26 @@ class ScriptProcess:
             self._socket.sendall(np.ascontiguousarray(pixels).data.cast("B"))
             answer = self._answer()
         self.ended = answer.ended
+        self._last_frame_us = round(header.utc * 1e6)
+        if self.ended and self._keeps_output:
+            self._listener.join(_EXIT_S)  # scripts print their summary after releasing the video
         if printed := self._take_printed():
             answer.fields.setdefault("stdout", {"type": "log", "text": printed})
         return answer.fields
+
+    def finish(self) -> None:
+        """Ends the script without blocking. One that keeps its output first sees the end of its
+        stream and gets 3 s to exit; what it prints is logged. Thread-safe and idempotent."""
+        if self.ended or not self._keeps_output:
+            self.close()
+        elif self._exit_by is None:
+            self._exit_by = time.monotonic() + _EXIT_S
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    def join(self) -> None:
+        """Waits for the effect of :meth:`finish`."""
+        self._listener.join(2 * _EXIT_S)
 
     def close(self) -> None:
         """Terminates the process and its children. Idempotent."""
@@ -271,14 +309,35 @@ class ScriptProcess:
             data += part
         return data
 
-    def _listen(self) -> None:
-        """Drains the script's output, keeping its tail, so that the script never blocks
-        on a write.
+    def _listen(self, start: Callable[[], subprocess.Popen[bytes]], started: Future[None]) -> None:
+        """Starts the script, and drains its output so that it never blocks on a write.
+
+        The sandbox dies with the thread that starts it, and the operator's thread may end before
+        the script has printed its summary.
         """
-        readable = select.poll()
-        readable.register(self._output, select.POLLIN)
-        while readable.poll() and self._read_output():
+        try:
+            self._process = start()
+            assert self._process.stdout is not None
+            self._output = self._process.stdout
+            os.set_blocking(self._output.fileno(), False)
+            readable = select.poll()
+            readable.register(self._output, select.POLLIN)
+        except Exception as error:
+            started.set_exception(error)
+            return
+        if self._keeps_output:
+            _printing.add(self)
+        started.set_result(None)
+        while self._read_output() and (self._exit_by is None or time.monotonic() < self._exit_by):
             time.sleep(_PAUSE_S)  # endless output must not keep the node busy
+            readable.poll(1000 if self._keeps_output else None)
+        if self._exit_by is not None:
+            for line in self._take_printed().splitlines():
+                _log.warning("after frame %d: %s", self._last_frame_us, line)
+            self.close()
+            self._output.close()
+        self._process.wait()
+        _printing.discard(self)
 
     def _read_output(self) -> bool:
         """Reads what is in the pipe without waiting. Returns False once it is closed."""
@@ -293,19 +352,19 @@ class ScriptProcess:
                     self._output.close()
             return not self._output.closed
 
-    def _take_printed(self) -> str:
+    def _take_printed(self, *, traceback: bool = True) -> str:
         """Returns the end of the output since the last call, if the script asks to keep it."""
         if not self._keeps_output:
             return ""
         self._read_output()  # the script printed before it answered, so all of it has arrived
         with self._reading:
             printed, self._printed = self._printed, b""
-        if self.ended and _TRACEBACK.encode() in printed:
-            printed = printed.rpartition(_TRACEBACK.encode())[0]  # the error has it already
+        if not traceback and _TRACEBACK.encode() in printed:
+            printed = printed.rpartition(_TRACEBACK.encode())[0]
         return ("[…]" if len(printed) > _PRINTED else "") + _printable(printed[-_PRINTED:])
 
     def _error(self, message: str) -> ProgramError:
-        printed = self._take_printed()
+        printed = self._take_printed(traceback=False)  # the message has it already
         output = f"\nOutput before the error:\n{printed}" if printed else ""
         return ProgramError(f"{self._script.name}: {message}{output}")
 

@@ -28,7 +28,10 @@ video = cv2.VideoCapture(0)
 print("ready <b>")
 while True:
     found, frame = video.read()
+    if not found:
+        break
     cv2.imshow("edges", cv2.Canny(frame, 50, 150))
+print("finished")
 """
 
 
@@ -107,6 +110,8 @@ def test_import_with_preview(page, portal, images):  # noqa: F811
     expect(rows).to_contain_text("£ódŸ")
     page.get_by_label("Encoding").select_option("cp1250")
     expect(rows).to_contain_text("Łódź")
+    page.get_by_label("Swap latitude").check()
+    expect(rows).to_contain_text("19.46000, 51.77000")
     preview.locator("[name=tags]").select_option("Kod")
     expect(rows).to_contain_text("K2")
     assert "hunter2" not in page.content()
@@ -223,6 +228,7 @@ def test_script_job_log_and_downloads(page, tabs, site):
     expect(page.locator("#log")).to_contain_text("[Bern] ready <b>")
     page.get_by_role("button", name="Stop").click()
     expect(page.locator("#one .state")).to_have_text("stopped")
+    expect(page.locator("#log")).to_contain_text("[Bern] finished")
     assert_fits(page)
 
     def download(name):

@@ -81,6 +81,21 @@ raise ValueError("broken")
         look()
 
 
+def test_output_after_the_video_is_released_is_kept(tmp_path: Path) -> None:
+    body = f"video.read()\nvideo.release()\nprint('total')\n1 / 0\n{sandbox.KEEP_OUTPUT.decode()}"
+    text = looker(write(tmp_path, body))()["stdout"]["text"]
+    assert (text[:5], text[-16:]) == ("total", "division by zero")
+
+
+def test_output_after_the_end_of_the_stream_is_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    look = looker(write(tmp_path, f"{LOOP}print('total')\n{sandbox.KEEP_OUTPUT.decode()}"))
+    look()
+    sandbox.finish_scripts()
+    wait_for(lambda: f"after frame {10**15}: total" in caplog.messages)
+
+
 def test_a_ported_script_gives_a_result_for_each_frame(
     tmp_path: Path, records: Callable[[Path], list[dict[str, Any]]]
 ) -> None:
