@@ -193,6 +193,12 @@ class HistoryOperations:
         return self._clips.export(body.camera, *span, overlay if body.boxes else None)
 
 
+def checked_body(body: Any) -> Any:
+    """Returns the arguments of an operation but ``events``, fit to be sent to a peer. Raises
+    UsageError."""
+    return msgspec.to_builtins(converted(body, _Body))
+
+
 def converted(data: Any, kind: type[Any]) -> Any:
     """Returns untrusted *data* as the struct *kind*. Raises UsageError."""
     try:

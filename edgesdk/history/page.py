@@ -65,8 +65,10 @@ class PastPage:
             return self._run(operation, body, None)
         if self._peers is None:
             raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
-        seconds = _TIMEOUTS.get(operation, _TIMEOUT_SECONDS)
-        return self._peers.ask(node, _VERB, {"operation": operation, "body": body}, seconds)
+        from edgesdk.history.operations import checked_body
+
+        request = {"operation": operation, "body": checked_body(body)}
+        return self._peers.ask(node, _VERB, request, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
 
     def answer_peer(self, caller: str, request: Any) -> Any:
         """Runs the operation that the node *caller* has requested. Raises EdgeError."""

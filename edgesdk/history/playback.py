@@ -32,17 +32,23 @@ _USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"
 class _Held:
     """Keeps the file at *path* open, and closes it once the last reader has dropped it."""
 
-    def __init__(self, camera: str, path: Path) -> None:
+    def __init__(self, camera: str, path: Path, sources: Sequence[Path]) -> None:
+        self._sources = sources
         self.camera, self.size, self.used = camera, path.stat().st_size, time.monotonic()
         self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self.descriptor)
+
+    def is_deleted(self) -> bool:
+        """Returns whether ``edgesdk forget`` or retention has deleted any of the clip's video."""
+        return not all(map(os.path.exists, self._sources))
 
 
 class ClipStore:
     """Cuts clips from *archive* into temporary files. Thread-safe.
 
     Only the first clip of a playback runs at normal priority.
-    Clips expire ten minutes after their last use. Methods raise UsageError and HistoryError.
+    Clips expire ten minutes after their last use, and with their recordings. Methods raise
+    UsageError and HistoryError.
     """
 
     def __init__(self, archive: Archive) -> None:
@@ -112,12 +118,16 @@ class ClipStore:
             if held is None or held.camera != camera:
                 return None
             held.used = time.monotonic()
+        if held.is_deleted():
+            self._expire()
+            return None
         return {"size": held.size, "data": os.pread(held.descriptor, length, offset)}
 
     def _cut(
         self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any
     ) -> dict[str, Any]:
         until = time.monotonic() + _EXPORT_SECONDS
+        sources = [segment.path for segment in segments if segment.path.exists()]
         try:
             with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as named:
                 path = Path(named.name)
@@ -131,7 +141,7 @@ class ClipStore:
                 with ThreadPoolExecutor(1, "clip", _lower_priority, (nice,)) as thread:
                     facts = thread.submit(write_clip, segments, path, progress=check, **options)
                 clip = facts.result()
-                held = _Held(camera, path)
+                held = _Held(camera, path, sources)
         except OSError as error:
             folder = tempfile.gettempdir()
             raise HistoryError(
@@ -149,7 +159,8 @@ class ClipStore:
             self._held, size = {}, 0
             for name, held in newest:
                 size += held.size
-                if size <= _HELD_BYTES and time.monotonic() - held.used < _HELD_SECONDS:
+                is_recent = time.monotonic() - held.used < _HELD_SECONDS
+                if size <= _HELD_BYTES and is_recent and not held.is_deleted():
                     self._held[name] = held
             if self._timer is not None:
                 self._timer.cancel()

@@ -19,6 +19,8 @@ _HEADERS = (
     (b"cache-control", b"no-store"),
 )  # fmt: skip
 _WRONG_HOST = "this host name is not allowed: use localhost, or the name of the reverse proxy\n"
+# The router converts numbers in a path, and int() raises beyond 4300 digits.
+_PATH_CHARACTERS = 4096
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[^:]+)(?::[0-9]{1,5})?")
 
 
@@ -45,8 +47,10 @@ class HostGuard:
         if not self._is_own(scope):
             answer = PlainTextResponse(_WRONG_HOST, 421)
             await answer(scope, receive, guarded)
-            return
-        await self._app(scope, receive, guarded)
+        elif len(scope["path"]) > _PATH_CHARACTERS:
+            await PlainTextResponse("the path is too long\n", 414)(scope, receive, guarded)
+        else:
+            await self._app(scope, receive, guarded)
 
     def _is_own(self, scope: Scope) -> bool:
         hosts = [value for name, value in scope["headers"] if name == b"host"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
@@ -10,11 +11,14 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import Send
 
-from edgesdk.errors import HistoryError
+from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.snapshot import PastView
 from edgesdk.web.past_requests import ask_node, posted, reporting, time_ms
 from edgesdk.web.routing import json_response
+
+_log = logging.getLogger("edgesdk.web")
 
 # The first part is small, so that a player can begin.
 _FIRST_BYTES, _PART_BYTES = 512 << 10, 4 << 20
@@ -24,6 +28,16 @@ _RANGE = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
 class _Part(msgspec.Struct):
     size: Annotated[int, msgspec.Meta(gt=0, le=1 << 30)]
     data: bytes
+
+
+class _ClipResponse(StreamingResponse):
+    """Breaks off without a traceback if the clip's node stops, or the clip expires."""
+
+    async def stream_response(self, send: Send) -> None:
+        try:
+            await super().stream_response(send)
+        except (EdgeError, msgspec.MsgspecError) as error:
+            _log.warning("a clip was not sent completely: %s", error)
 
 
 def clip_routes(past: PastView) -> list[Route]:
@@ -44,8 +58,8 @@ def clip_routes(past: PastView) -> list[Route]:
     @reporting
     async def clip(request: Request) -> Response:
         """Returns a prepared clip as MP4, and supports range requests. The status is 404 ten
-        minutes after its last use. ``name=`` makes it a download of that name, and ``node=`` names
-        a peer.
+        minutes after its last use, and once its video is deleted. ``name=`` makes it a download of
+        that name, and ``node=`` names a peer.
         """
 
         async def read(offset: int, length: int) -> _Part | None:
@@ -60,7 +74,7 @@ def clip_routes(past: PastView) -> list[Route]:
             while offset < end and request.method != "HEAD":
                 part = await read(offset, min(most, end - offset))
                 if part is None or not part.data:
-                    raise HistoryError("the clip expired while it was being sent")
+                    raise HistoryError("it has expired")
                 yield part.data[: end - offset]
                 offset, most = offset + len(part.data), _PART_BYTES
 
@@ -76,7 +90,7 @@ def clip_routes(past: PastView) -> list[Route]:
             headers["Content-Range"] = f"bytes {start}-{end - 1}/{empty.size}"
         if name := re.sub(r"[^A-Za-z0-9._-]", "_", request.query_params.get("name", "")[:150]):
             headers["Content-Disposition"] = f'attachment; filename="{name}"'
-        return StreamingResponse(parts(start, end), 206 if wanted else 200, headers, "video/mp4")
+        return _ClipResponse(parts(start, end), 206 if wanted else 200, headers, "video/mp4")
 
     @reporting
     async def boxes(request: Request) -> Response:

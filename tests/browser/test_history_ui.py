@@ -129,6 +129,30 @@ def test_a_peers_event_plays_across_gaps_and_codecs_with_its_boxes(page, nodes):
     assert_fits(page)
 
 
+def test_an_events_object_is_highlighted_and_keeps_its_id_when_paused(tabs, nodes):
+    page = tabs.open()
+
+    def renumbered(route):  # as by a tracker that has replayed only a few seconds
+        moment = route.fetch().json()
+        moment["operators"][0]["items"][0]["track_id"] = 999
+        route.fulfill(json=moment)
+
+    page.route(re.compile(r"/past/door/\d+\.json"), renumbered)
+    page.goto(f"{nodes.urls['north']}/events?camera=door&label=dog")
+    page.locator(".event").click()
+    expect(page.get_by_text("End of the recording.")).to_be_visible()
+    expect(page.locator(".board .subject")).to_have_attribute("aria-label", "dog #8")
+
+
+def test_a_clip_that_is_not_served_is_not_blamed_on_the_browser(tabs, nodes):
+    tabs.allow("404")
+    page = tabs.open()
+    page.route(re.compile(r"/clips/\w+\.mp4"), lambda route: route.fulfill(status=404))
+    page.goto(f"{nodes.urls['north']}/events?camera=door&label=person")
+    page.locator(".event").click()
+    expect(page.get_by_text("cannot be loaded from the node")).to_be_visible()
+
+
 def test_the_timeline_has_local_marks_and_zooms(tabs, nodes):
     zone = "Asia/Kolkata"
     page = tabs.open(timezone_id=zone, locale="en-GB", color_scheme="dark")

@@ -13,6 +13,9 @@ from edgesdk.cluster.discovery import parse_address
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.transport import request
 from edgesdk.errors import PeerError
+from edgesdk.history.archive import SECOND, Archive
+from edgesdk.history.forgetting import forget_span
+from tests.history.scenes import record
 from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
 
 AT = START // 10**6
@@ -76,6 +79,22 @@ def test_a_peers_clip_downloads_whole_and_in_ranges(nodes: WebNodes) -> None:
     too_long = client.post("/past/clips", params=north, json={**body, "until": AT + 10**7})
     assert "edgesdk export" in too_long.text
     assert client.post("/past/clips", content="{}").status_code == 415
+
+
+def test_a_prepared_clip_is_forgotten_with_its_video(nodes: WebNodes) -> None:
+    record(nodes.folder / "north" / "door", START + 60 * SECOND, 1)
+    client, north = nodes.client("south"), {"node": "north"}
+    clip = client.post("/past/clips", params=north, json={"camera": "door", "at": AT + 60_000})
+    path = f"/past/door/clips/{clip.json()['id']}.mp4"
+    assert client.get(path, params=north).status_code == 200
+    forget_span(Archive(nodes.folder / "north"), ["door"], START + 59 * SECOND, START + 70 * SECOND)
+    assert client.get(path, params=north).status_code == 404
+
+
+def test_huge_numbers_are_refused(nodes: WebNodes) -> None:
+    client = nodes.client("south")
+    assert client.get(f"/past/door/{'9' * 5000}.jpg").status_code == 414
+    assert client.post("/past/clips?node=north", json={"at": -(10**30)}).status_code == 400
 
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=x", "from=-1", "before=x", "kind=other"])

@@ -21,10 +21,16 @@ export function showState(target, state) {
 
 // Returns a JSON response, or throws an Error with the server's message. options are those of fetch.
 export async function readJson(path, options = {}) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options });
+  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => {
+    throw new Error("The node is not responding.");
+  });
   // Only the server with sign-in marks its refusals; the local one asks for a token instead.
   if (answer.status === 401 && answer.headers.has("X-Sign-In")) {
     location.assign(`/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+  }
+  // A reverse proxy answers with an HTML page of its own.
+  if (!answer.ok && answer.headers.get("Content-Type")?.startsWith("text/html")) {
+    throw new Error(`The node is not responding (status ${answer.status} from the proxy).`);
   }
   if (!answer.ok) throw new Error((await answer.text()).trim() || answer.statusText);
   return answer.json();

@@ -2,7 +2,7 @@
 
 import { element, showNavigation } from "/common.js";
 import { Look } from "/look.js";
-import { MINUTE, SECOND, address, cameraAddress, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
+import { MINUTE, SECOND, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const PAGE_SIZE = 48;
@@ -10,7 +10,7 @@ const MARGIN_MS = 3 * SECOND; // around an event in its clip
 const EMPTY = {
   history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
   events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count() or line_count()."],
-  match: ["No matching events", "Change or clear the filters."],
+  match: ["No matching events", "Change or clear the filters. A camera has events only if an application tracks or counts its objects."],
   answer: ["No events to show", "No node with stored results answered."],
 };
 
@@ -61,8 +61,12 @@ function showNotes(added) {
 }
 
 const crossingOf = (event) => `crossed ${event.output}${event.direction && ` (${event.direction})`}`;
-// A counter reports only the beginning of a track.
-const durationOf = (event) => (event.box ? duration((event.end_us - event.start_us) / 1000) : "counted");
+
+function durationOf(event) {
+  if (!event.box) return "counted"; // a counter reports only the beginning of a track
+  const ms = (event.end_us - event.start_us) / 1000;
+  return (ms ? duration(ms) : "1 frame").replaceAll(" ", "\u00a0");
+}
 
 function summaryOf(event) {
   const name = `${event.label || "object"} #${event.track}`;
@@ -109,10 +113,10 @@ function open(event, source) {
   byId("event").showModal();
   pauseThumbnails(true);
   if (event.video === "recorded") {
-    look.open(source, start, [start - MARGIN_MS, end + MARGIN_MS]);
+    look.open({ ...source, subject: event.box && event }, start, [start - MARGIN_MS, end + MARGIN_MS]);
     byId("look").focus();
   } else if (event.video === "private") {
-    look.refuse(source, start, `The frames of this camera may not leave its node or site. Open the web UI of ${event.node} to see them.`);
+    look.refuse(source, start, `The frames of this camera may not leave its node or site, or the camera is no longer configured. Open the web UI of ${event.node} to see them.`);
   } else {
     look.refuse(source, start, "There is no video of this event: it has expired, or the camera has no retention period (keep).");
   }
@@ -194,6 +198,7 @@ byId("more").addEventListener("click", async () => {
   await loadPage();
   document.querySelectorAll(".event")[shown]?.focus({ preventScroll: true });
 });
+checkBeforeDownload(byId("csv"), (message) => showNotes([message]));
 byId("close").addEventListener("click", () => byId("event").close());
 byId("event").addEventListener("close", () => {
   look.close();

@@ -1,6 +1,6 @@
 // The tools for a paused frame: each operator's boxes, the explanation of `edgesdk why`, and annotations.
 
-import { caption, describe, rectangle } from "/boxes.js";
+import { captions, describe, rectangle } from "/boxes.js";
 import { element } from "/common.js";
 import { postJson } from "/recordings.js";
 
@@ -113,8 +113,8 @@ export class Inspector {
   }
 
   #items() {
-    return (this.#shown?.items ?? []).map(({ box, label, score, track_id: track }) => (
-      { box, label, score, operator: this.#shown.name, text: describe(label, score, track ?? null) }
+    return (this.#shown?.items ?? []).map(({ box, label, score, track_id: track = null }) => (
+      { box, label, score, track, operator: this.#shown.name, text: describe(label, score, track) }
     ));
   }
 
@@ -129,19 +129,23 @@ export class Inspector {
     const chosen = this.#chosen;
     const isMissing = chosen !== null && !chosen.operator;
     const parts = (this.#shown?.regions ?? []).map(({ box }) => rectangle(box, "region"));
+    const named = [];
     for (const item of this.#items()) {
       const made = rectangle(item.box, this.#moment.verdicts.find(({ box }) => isSame(box, item.box))?.verdict);
       made.classList.toggle("chosen", chosen !== null && isSame(chosen.box, item.box));
       made.style.strokeOpacity = 0.2 + 0.8 * item.score; // detectors output many low-confidence boxes
       made.addEventListener("keydown", ({ key }) => key === "Enter" && this.#choose(item, true));
       parts.push(focusable(made, item.text));
-      if (item.score >= 0.3 || made.classList.contains("chosen")) parts.push(caption(item.box, item.text));
+      made.classList.toggle("subject", item.track === this.#source.subject?.track);
+      if (made.matches(".chosen, .subject")) named.unshift(item);
+      else if (item.score >= 0.3) named.push(item);
     }
     for (const { box, label } of this.#moment.verdicts.filter(({ verdict }) => verdict === "missing")) {
-      parts.push(rectangle(box, "missing"), caption(box, `missing: ${label}`));
+      parts.push(rectangle(box, "missing"));
+      named.unshift({ box, text: `missing: ${label}` });
     }
     if (isMissing) parts.push(focusable(rectangle(chosen.box, "missing chosen"), "Missing object"));
-    this.#board.replaceChildren(...parts);
+    this.#board.replaceChildren(...parts, ...captions(named, this.#board));
     this.#drawTools(isMissing);
   }
 

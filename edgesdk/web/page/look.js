@@ -1,5 +1,6 @@
 // The viewer of both pages: plays a recording from a given time, and inspects the paused frame.
 
+import { adoptTrackIds, boxesAt } from "/boxes.js";
 import { clipForm } from "/download.js";
 import { Inspector } from "/inspector.js";
 import { Player } from "/player.js";
@@ -46,6 +47,13 @@ const MARKUP = `
   </div>`;
 
 const EXACT = { year: "numeric", month: "short", day: "numeric", hour: "numeric", minute: "2-digit", second: "2-digit" };
+
+async function renumber(source, moment) {
+  if (!moment.operators.some(({ items }) => items.some(({ track_id: id }) => Number.isInteger(id)))) return;
+  const span = { from: Math.floor(moment.ms), to: Math.ceil(moment.ms) + 1 };
+  const stored = await getJson(cameraAddress(source, "boxes", span)).catch(() => null);
+  if (stored && Object.keys(stored).length) adoptTrackIds(moment.operators, boxesAt(stored, moment.ms));
+}
 
 // The section has the class "playing" while playback is wanted, "rolling" while the video covers
 // the still image, and "loading" until the details of that image have arrived.
@@ -158,6 +166,8 @@ export class Look {
       image.src = cameraAddress(source, `${Math.round(moment.ms)}.jpg`);
       image.alt = `${nameOf(source)} at ${localTime(moment.ms)}`;
       this.#setAspect(moment.width / moment.height);
+      if (!this.#player.isPlaying) await renumber(source, moment);
+      if (request !== this.#request) return;
       this.#inspector.show(source, moment);
       this.#section.classList.remove("loading");
       if (!this.#player.isPlaying) this.#showTime(moment.ms);

@@ -3,7 +3,7 @@
 import { showNavigation } from "/common.js";
 import { Look } from "/look.js";
 import { queryForm } from "/query.js";
-import { HOUR, address, getJson, inputTime, localTime, showText } from "/recordings.js";
+import { HOUR, address, checkBeforeDownload, getJson, inputTime, localTime, showText } from "/recordings.js";
 import { Timelines } from "/timeline.js";
 
 const LOAD_DELAY_MS = 120; // while the user pans or zooms
@@ -109,8 +109,9 @@ async function offerNodes() {
     history.replaceState(null, "", address("/past", { node }));
     load();
   };
-  select.replaceChildren(...nodes.map((name) => new Option(name, name, false, name === (node || own))));
-  select.hidden = !nodes.some((name) => name !== own);
+  const offered = [...new Set([...nodes, node])].filter(Boolean); // a linked node may be offline
+  select.replaceChildren(...offered.map((name) => new Option(name, name, false, name === (node || own))));
+  select.hidden = !offered.some((name) => name !== own);
   select.addEventListener("change", choose);
   byId("ask").hidden = byId("annotations").hidden = Boolean(node) || !nodes.includes(own);
   if (!node && nodes.length && !nodes.includes(own)) choose();
@@ -125,6 +126,7 @@ byId("zoom-in").addEventListener("click", () => timelines.zoom(0.5));
 byId("zoom-out").addEventListener("click", () => timelines.zoom(2));
 byId("now").addEventListener("click", () => showNow());
 byId("date").addEventListener("change", () => showDay(byId("date").value));
+checkBeforeDownload(byId("annotations").querySelector("a"), (message) => showText(byId("note"), message));
 queryForm(byId("ask"));
 showNavigation();
 offerNodes().catch((error) => showText(byId("note"), error.message));

@@ -1,12 +1,13 @@
 // Plays a camera's recordings in a <video>, as a sequence of short clips with their boxes.
 
-import { boxesAt, caption, rectangle } from "/boxes.js";
+import { boxesAt, captions, rectangle } from "/boxes.js";
 import { cameraAddress, getJson, postJson } from "/recordings.js";
 
 const TYPES = { h264: "avc1.640028", hevc: "hvc1.1.6.L123.B0", av1: "av01.0.08M.08", vp9: "vp09.00.40.08" };
 const CLIP_LIFE_MS = 5 * 60e3; // the node keeps a clip for ten minutes
 const PREFETCH_SECONDS = 6;
 const BOXES_WAIT_MS = 300;
+const RETRY_MS = 10e3;
 
 export class Player {
   #video; #layer; #listener; #codecs;
@@ -15,6 +16,7 @@ export class Player {
   #next = null; // a promise of the following clip
   #request = 0; // changes with each seek and pause, so that late responses are ignored
   #time = 0;
+  #retried = 0;
   isPlaying = false;
 
   // listener has progressed(ms), started(), ended() and failed(message).
@@ -105,8 +107,9 @@ export class Player {
     if (!clip || !this.isPlaying || this.#video.paused) return;
     const [start, captured] = clip.marks.findLast(([at]) => at <= seconds + 0.001) ?? clip.marks[0];
     this.#time = captured + (seconds - start) * 1000;
-    const boxes = boxesAt(clip.overlay, this.#time);
-    this.#layer.replaceChildren(...boxes.flatMap(({ box, text }) => [rectangle(box), caption(box, text)]));
+    const boxes = boxesAt(clip.overlay, this.#time, clip.source.subject);
+    const texts = captions(boxes, this.#layer);
+    this.#layer.replaceChildren(...boxes.map(({ box, isSubject }) => rectangle(box, isSubject ? "subject" : "")), ...texts);
     this.#listener.progressed(this.#time);
     if (clip.seconds - seconds < PREFETCH_SECONDS) this.#next ??= this.#fetch(clip.next_ms, false).catch(() => null);
   }
@@ -118,11 +121,19 @@ export class Player {
   }
 
   // A browser may claim a codec and still fail on its profile. The node then transcodes.
-  #recover() {
-    const clip = this.#clip;
+  async #recover() {
+    const [clip, request] = [this.#clip, this.#request];
     this.#clip = null;
     if (!clip || !this.isPlaying) return;
-    if (clip.reencoded) {
+    const isServed = await fetch(clip.url, { method: "HEAD" }).then((answer) => answer.ok, () => false);
+    if (request !== this.#request) return;
+    if (!isServed || this.#video.error?.code === MediaError.MEDIA_ERR_NETWORK) {
+      // A new request replaces an expired clip, or reports why the node does not answer.
+      const isRepeated = Date.now() - this.#retried < RETRY_MS;
+      this.#retried = Date.now();
+      if (isRepeated) this.#fail("The video cannot be loaded from the node. Press Play to try again.");
+      else this.play(this.#source, this.#time);
+    } else if (clip.reencoded) {
       this.#fail("This browser cannot play the video. Export the clip instead.");
     } else {
       this.#codecs = this.#codecs.filter((name) => name !== clip.codec);

@@ -1,5 +1,6 @@
 // Requests, names and times that the events page and the recordings page share.
-// A source is { node, camera, title }; an empty node is this one. Times are UTC milliseconds.
+// A source is { node, camera, title }; an empty node is this one. Its optional subject, { app, track },
+// is highlighted. Times are UTC milliseconds.
 
 import { readJson } from "/common.js";
 
@@ -53,6 +54,14 @@ export function duration(ms) {
 export function showText(target, text) {
   target.hidden = !text;
   target.textContent = text;
+}
+
+// A download that the node refuses fails without a message, so this first checks the session.
+export function checkBeforeDownload(link, report) {
+  link.addEventListener("click", (event) => {
+    event.preventDefault();
+    readJson("/cameras").then(() => save(link.href), (error) => report(error.message));
+  });
 }
 
 export function save(url, name = "") {
