@@ -89,9 +89,13 @@ def _matches(
 
 
 def _is_described_alike(row: StoredCamera, camera: ListedCamera) -> bool:
-    if "name" not in row["edited"] and row["name"] != row["source_key"]:
-        return bool(row["name"] == camera.name)
-    return "position" in row["edited"] or (row["lat"], row["lon"]) == (camera.lat, camera.lon)
+    """Compares the names, or the positions if the stored name may not be the list's."""
+    edited = row["edited"].split()
+    if row["name"] == camera.name:
+        return True
+    if {"name", _UNKNOWN}.isdisjoint(edited) and row["name"] != row["source_key"]:
+        return False
+    return "position" in edited or (row["lat"], row["lon"]) == (camera.lat, camera.lon)
 
 
 def _without_query(address: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +19,8 @@ __all__ = ["JobLog", "LogEntry", "last_output"]
 
 _ENTRIES = 200
 _ENTRY_CHARACTERS = 4000
+# A record's reason is a single line, even if it has a traceback.
+_LINE_START = re.compile(r' (?=Traceback \(most|File "|Output before the error:)')
 
 
 class LogEntry(NamedTuple):
@@ -74,7 +77,8 @@ class JobLog:
         # A script that keeps failing must not push its earlier output out of the log.
         if record["state"] == "failed" and self._failures.get(camera) != reason:
             self._failures[camera] = reason
-            yield LogEntry(at, camera, reason[-_ENTRY_CHARACTERS:], failed=True)
+            text = _LINE_START.sub("\n", reason[-_ENTRY_CHARACTERS:])
+            yield LogEntry(at, camera, text, failed=True)
         for output in (record["outputs"] or {}).values():
             printed = output.get("stdout") if isinstance(output, dict) else None
             if isinstance(printed, dict) and printed.get("type") == "log":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from threading import Thread
 
 import pytest
 
-from edgesdk.capture.onvif import ask_onvif
+from edgesdk.capture.onvif import ask_onvif, ask_onvif_service
 from edgesdk.errors import PortalError
 from edgesdk.portal import onvif
 from edgesdk.portal.camera_list import read_camera_list
@@ -130,6 +131,17 @@ def test_the_preview_numbers_inputs_and_names_devices_that_failed(portal, monkey
         found = portal.client("admin").post("/api/imports?source=a&onvif=1", json=login).json()
     assert [row["name"].split()[-1] for row in found["preview"]] == ["3", "16"]
     assert found["mistakes"] == ["row 1: 127.0.0.1: wrong user name or password"]
+
+
+def test_a_device_with_only_https_is_read(tmp_path):
+    files = tmp_path / "certificate", tmp_path / "key"
+    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=camera -out {} -keyout {}"
+    subprocess.run(command.format(*files).split(), check=True, capture_output=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*files)
+    with onvif_camera("me", "pw", "rtsp://127.0.0.1/main", tls=tls) as port:
+        camera = ask_onvif_service([f"https://127.0.0.1:{port}/onvif"], "me", "pw", timeout=60)
+    assert camera.streams[0].uri == "rtsp://127.0.0.1/main"
 
 
 def test_all_advertised_ports_are_tried_on_the_sender_only():

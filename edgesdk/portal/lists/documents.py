@@ -44,7 +44,9 @@ def read_json(text: str) -> ListTable:
         return ListTable("JSON", read_grid(lines)[1])
     table = ListTable("JSON", rows_of(document))
     if isinstance(document, dict) and _is_partial(document):
-        table.notes.append("The server returned only a part of the list: export all of it.")
+        table.notes.append(
+            "The server seems to have sent only a part of the list: export it whole."
+        )
     return table
 
 

@@ -78,7 +78,7 @@ async function showOne() {
   document.title = `${title(job.program)} · job ${job.id} · edgesdk portal`;
   one.querySelector("h1").textContent = `${title(job.program)} on ${cameras(job.cameras)}`;
   pill(one.querySelector(".state"), job.state);
-  const asked = `Job ${job.id}${job.trial ? " (trial)" : ""}: ${job.fps < 1 ? `one frame every ${duration(1 / job.fps)}` : `${number(job.fps)} frames per second`} from each camera, for ${duration(job.seconds)}`;
+  const asked = `Job ${job.id}${job.trial ? " (trial)" : ""}: ${job.fps < 1 ? `one frame every ${duration(1 / job.fps)}` : `${number(job.fps)} ${job.fps === 1 ? "frame" : "frames"} per second`} from each camera, for ${duration(job.seconds)}`;
   one.querySelector(".facts").textContent = [asked, job.started && `started ${clock(job.started)}`, job.kept_until && `results are kept until ${clock(job.kept_until)}`].filter(Boolean).join(" · ");
   one.querySelector(".waits").hidden = job.state !== "starting" || job.rented_usd === null;
   one.querySelector(".reason").textContent = job.reason;
