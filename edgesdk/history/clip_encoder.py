@@ -17,7 +17,6 @@ from edgesdk.history.overlay import Overlay, OverlayBox, boxes_at
 CLOCK = Fraction(1, 90_000)
 """The time base of clips."""
 
-_PREVIEW_SIDE = 1280
 _FONT = cv2.FONT_HERSHEY_SIMPLEX
 
 
@@ -25,7 +24,8 @@ class ClipEncoder:
     """Adds a video stream of *size* to *output*. Frames of another shape get black bars.
 
     *step_us* is the usual frame interval. *overlay* returns the boxes of a period in UTC
-    nanoseconds. A *preview* is small and quick to encode. Raises HistoryError without libx264.
+    nanoseconds. With *preview*, the longest side in pixels, it is quick to encode. Raises
+    HistoryError without libx264.
     """
 
     def __init__(
@@ -35,11 +35,11 @@ class ClipEncoder:
         step_us: int,
         overlay: Callable[[int, int], Overlay] | None,
         *,
-        preview: bool,
+        preview: int,
     ) -> None:
         if "libx264" not in av.codecs_available:
             raise HistoryError("encoding needs libx264, which this installation of PyAV lacks")
-        scale = min(1.0, _PREVIEW_SIDE / max(*size, 1)) if preview else 1.0
+        scale = min(1.0, preview / max(*size, 1)) if preview else 1.0
         self._size = self._inner = _even(size, scale)
         self._output, self._overlay_of = output, overlay
         self._overlay: Overlay = {}
@@ -75,7 +75,9 @@ class ClipEncoder:
             padded = np.pad(pixels, ((top, top), (left, left), (0, 0))) if left or top else pixels
             frame = av.VideoFrame.from_ndarray(padded, "bgr24").reformat(format="yuv420p")
         else:
-            frame = self._scaler.reformat(frame, *self._size, "yuv420p", dst_color_range="MPEG")
+            frame = self._scaler.reformat(
+                frame, *self._size, "yuv420p", dst_color_range="MPEG", interpolation="AREA"
+            )
         frame.pts, frame.time_base = tick, CLOCK
         frame.pict_type = av.video.frame.PictureType.NONE  # or MJPEG would give only key frames
         self._write(frame)

@@ -116,15 +116,16 @@ def write_clip(
     *,
     codecs: Sequence[str] = PLAYABLE,
     overlay: Callable[[int, int], Overlay] | None = None,
-    preview: bool = False,
+    preview: int = 0,
     progress: Callable[[float], None] = lambda share: None,
 ) -> ClipFacts:
     """Writes *segments* to *file*, with the index first and timestamps from zero.
 
     A stream copy begins at the preceding key frame. The video is encoded as H.264 instead if its
     format changes, if it is not among *codecs*, or to draw boxes: *overlay* returns them for a
-    period in UTC nanoseconds. *preview* trades quality for speed. *progress* receives the share
-    done, and may raise to abort. Raises HistoryError and OSError.
+    period in UTC nanoseconds. *preview* limits the longest side of encoded video, and trades
+    quality for speed. *progress* receives the share done, and may raise to abort. Raises
+    HistoryError and OSError.
     """
     av.logging.set_level(None)
     formats = {segment: stream_format(segment) for segment in segments}

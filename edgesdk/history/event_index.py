@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from itertools import islice
 from typing import Annotated, Literal, NamedTuple
 
@@ -127,7 +128,8 @@ class EventIndex:
         until = time.monotonic() + _SEARCH_SECONDS
         end_us = min(query.end_us, query.before[0] + 1)
         hours = self._hours(cameras, query.start_us, end_us)
-        if recent := self._recent(query, hours, node):
+        lacks = cache(partial(self._lacks, query.label.casefold()))
+        if recent := self._recent(query, hours, node, lacks):
             return recent
         oldest_us = min(hours, default=0)
         found: list[EventRow] = []
@@ -136,7 +138,7 @@ class EventIndex:
         for begins_us, folders in hours.items():
             matches: list[tuple[ResultFiles, StoredEvent]] = []
             for files in _files_in(folders):
-                if self._lacks(files, query.label.casefold()):
+                if lacks(files):
                     continue
                 # Reading ahead pays only once the newest hour has not filled the page.
                 is_first = begins_us == next(iter(hours))
@@ -176,7 +178,11 @@ class EventIndex:
         return found, True
 
     def _recent(
-        self, query: EventQuery, hours: Mapping[int, list[str]], node: str
+        self,
+        query: EventQuery,
+        hours: Mapping[int, list[str]],
+        node: str,
+        lacks: Callable[[ResultFiles], bool],
     ) -> FoundEvents | None:
         """Returns a first page from the last minutes alone, if the caches are far behind."""
         if query.before[0] < LATEST_US or query.end_us < LATEST_US or not hours:
@@ -188,8 +194,7 @@ class EventIndex:
                 pipelines.setdefault((_camera(files), files.app), []).append(files)
         headers = {files: self._stored_header(files) for one in pipelines.values() for files in one}
         unread = [files.lines - (header.read if header else 0) for files, header in headers.items()]
-        lacking = (self._lacks(files, query.label.casefold()) for files in headers if files.lines)
-        if sum(unread) <= _BACKLOG_BYTES or all(lacking):
+        if sum(unread) <= _BACKLOG_BYTES or all(lacks(files) for files in headers if files.lines):
             return None
         # Cameras that have stopped before the newest hour may still have the latest events.
         for files in _files_in(hours.get(top_us - HOUR_US, ())):
@@ -213,7 +218,7 @@ class EventIndex:
                 return FoundEvents(rows, (since_us, ""), labels, [])
         return None
 
-    def _lacks(self, files: ResultFiles, label: str) -> bool:
+    def _lacks(self, label: str, files: ResultFiles) -> bool:
         """Returns True if *files* have uncached lines, and certainly no event of class *label*."""
         if not label or not files.lines:
             return False

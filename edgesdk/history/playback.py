@@ -21,8 +21,9 @@ from edgesdk.history.clips import VideoSegment, find_segments, stream_format, wr
 
 _WINDOW_NS = 45 * SECOND
 _COPIED_US = 10_000_000  # a copy ends with the first segment that reaches this length
-# The first transcoded clip is short, so that playback starts soon.
-_FIRST_TRANSCODED_US, _TRANSCODED_US = 2_000_000, 4_000_000
+# The first transcoded clip is short and small, so that playback starts soon.
+_FIRST_TRANSCODED_US, _TRANSCODED_US = 1_500_000, 4_000_000
+_FIRST_SIDE, _SIDE = 960, 1280
 _EXPORT_NS, _EXPORT_BYTES, _EXPORT_SECONDS = HOUR_NS, 512 << 20, 240.0
 _HELD_CLIPS, _HELD_BYTES, _HELD_SECONDS = 32, 768 << 20, 600.0
 _WAIT_SECONDS = 15.0
@@ -79,7 +80,8 @@ class ClipStore:
         if not self._players.acquire(timeout=_WAIT_SECONDS):
             raise UsageError("the node is busy with other clips; try again")
         try:
-            clip = self._cut(camera, segments, 0 if seek else 5, codecs=codecs, preview=True)
+            nice, side = (0, _FIRST_SIDE) if seek else (5, _SIDE)
+            clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
         finally:
             self._players.release()
         # Half an interval early, because the next frame's time is only approximately known.
