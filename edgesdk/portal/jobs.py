@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.errors import PortalError
+from edgesdk.inference.host import memory_bytes
 from edgesdk.planner.prices import builtin_prices
 from edgesdk.portal.accounts import User
 from edgesdk.portal.camera_errors import without_addresses
@@ -127,7 +128,7 @@ class Jobs:
             fps=wanted.fps,
             seconds=TRIAL_S if wanted.trial else wanted.seconds,
             busy=busy,
-            memory=_memory_gb(),
+            memory=memory_bytes() / 1e9,
             nodes={} if self._cluster is None or wanted.trial else self._cluster.room(),
             machines=self._machines,
             rents=self._rental is not None and not wanted.trial,
@@ -327,7 +328,7 @@ class Jobs:
                     self._set(job, state="running", started=now)
                 elif row["rented_usd"] is not None and now > row["created"] + _VAIN_S:
                     words = (
-                        "no camera delivered a frame: check that the cloud instances can reach "
+                        "no camera delivered a frame: check that the job's machines can reach "
                         "the cameras"
                     )
                     self._set(job, state="stopping", ended=now, reason=words)
@@ -457,8 +458,3 @@ def _is_full(folder: Path) -> bool:
     """Returns whether the disk is too full for more results."""
     disk = shutil.disk_usage(folder)
     return disk.free < _FREE * disk.total
-
-
-def _memory_gb() -> float:
-    with open("/proc/meminfo") as file:
-        return int(file.readline().split()[1]) / 1e6

@@ -1,4 +1,4 @@
-"""Jobs on cloud instances.
+"""Jobs on machines of their own: cloud instances or Kubernetes pods.
 
 Each job has its own ``edgesdk manage`` process, which launches the instances, collects the results
 and terminates the instances at the end, even if the portal is not running.
@@ -28,7 +28,7 @@ _AGAIN_S = 20.0
 
 @dataclass(frozen=True)
 class Rental:
-    """The cloud settings for jobs.
+    """The provider's settings for jobs.
 
     machines: the ``[machines.NAME]`` tables of a plan file.
     options: the provider options for ``edgesdk manage``.
@@ -41,7 +41,7 @@ class Rental:
 
 
 class RentedJob(JobProcess):
-    """Runs a job on its own cloud instances.
+    """Runs a job on its own machines.
 
     rental: None if the portal no longer launches instances; started jobs continue.
     need: the program's resource usage.

@@ -260,7 +260,7 @@ def test_machines_that_see_no_camera_are_not_paid_for_until_the_jobs_end(
         "VALUES ('image_archival', 1, 86400, '[1]', 'starting', 0, 9)"
     )
     wait_for(lambda: jobs.row(1)["state"] == "stopping", "its end", every=0.05)
-    assert "cloud instances can reach" in jobs.row(1)["reason"]
+    assert "machines can reach" in jobs.row(1)["reason"]
 
 
 def test_a_script_reads_no_password_by_calling_its_file_a_picture(tmp_path: Path) -> None:

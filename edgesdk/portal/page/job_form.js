@@ -32,12 +32,14 @@ const price = trying(async () => {
   const machines = cost.machines && `${Object.entries(cost.machines).map(([type, count]) => `${count} × ${type}`).join(", ")} for ${dollars(cost.usd_per_hour)} per hour`;
   const rented = machines && `${machines}, ${dollars(cost.usd)} in total`;
   byId("start").disabled = cost.place === "nowhere";
-  if (cost.place === "rented") {
+  if (cost.place === "rented" && !cost.usd) {
+    box.replaceChildren(make("b", { text: "$0: it runs on additional machines" }), make("p", { className: "quiet", text: `${needs} ${basis} It uses ${machines}.` }));
+  } else if (cost.place === "rented") {
     box.replaceChildren(make("b", { text: `${dollars(cost.usd)} at most, for cloud instances` }), make("p", { className: "quiet", text: `${needs} ${basis} It uses ${machines}. Each started hour is billed, and the total allows for one replacement instance.` }));
   } else if (cost.place !== "nowhere") {
     const where = cost.place === "here" ? "this machine" : "the cluster's nodes";
     box.replaceChildren(make("b", { text: `$0: it runs on ${where}` }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
-    if (rented) box.append(make("p", { className: "quiet", text: `In the cloud, it would need ${rented}.` }));
+    if (cost.usd) box.append(make("p", { className: "quiet", text: `In the cloud, it would need ${rented}.` }));
   } else {
     box.replaceChildren(make("b", { text: "Not enough capacity" }), make("p", { className: "quiet", text: `${needs} ${basis}` }));
     if (rented) box.append(make("p", { text: `In the cloud, it would need ${rented} (${cost.prices}).` }));

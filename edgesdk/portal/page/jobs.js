@@ -92,7 +92,7 @@ async function showOne() {
     figure(number(ok), "frames analysed"),
     figure(job.eta === null ? "–" : `${(100 * job.eta).toFixed(1)} %`, "of the requested frame rate"),
     figure(number(late + dropped + failed), `late (${number(late)}), dropped (${number(dropped)}), failed (${number(failed)})`),
-    job.rented_usd === null ? figure("$0", `spent: it runs on ${job.on_nodes ? "the cluster's nodes" : "this machine"}`) : figure(dollars(job.rented_usd), active(job) ? "at most, for cloud instances" : "spent on cloud instances"),
+    job.rented_usd === null ? figure("$0", `spent: it runs on ${job.on_nodes ? "the cluster's nodes" : "this machine"}`) : figure(dollars(job.rented_usd), active(job) ? "at most, for its machines" : "spent on its machines"),
   );
   for (const [name, file] of [["csv", "results.csv"], ["jsonl", "results.jsonl"], ["zip", "pictures.zip"]]) {
     byId(name).hidden = !job.bytes;
