@@ -37,7 +37,8 @@ def log_for_owners() -> None:
     and without module names.
     """
     logging.getLogger("edgesdk").setLevel(logging.WARNING)
-    for name in ("edgesdk.integrations", "edgesdk.cluster.member", "edgesdk.cluster.model_sync"):
+    cluster = ("edgesdk.cluster.member", "edgesdk.cluster.model_sync")
+    for name in ("edgesdk.integrations", "edgesdk.web.remote", *cluster):
         logging.getLogger(name).setLevel(logging.INFO)
     # The model chosen for a requirement matters only to the application's author.
     logging.getLogger("edgesdk.models.registry").setLevel(logging.ERROR)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from edgesdk.web.server import HttpServer
 
 log = logging.getLogger(__name__)
+_remote_log = logging.getLogger("edgesdk.web.remote")
 
 _PURPOSES = {
     "listen": "metrics, health and previews",
@@ -77,7 +78,8 @@ class WebListeners:
             self._replace(server, fresh, _port(getattr(before, key)) == _port(address))
         self._running[key] = web, fresh
         url = self._parts.announce(web, fresh.url) if key == "remote" else fresh.url
-        log.info("%s: %s", _PURPOSES[key], url)
+        # `edgesdk serve` shows the remote address, and hides the other two.
+        (_remote_log if key == "remote" else log).info("%s: %s", _PURPOSES[key], url)
 
     def _replace(self, server: HttpServer, fresh: HttpServer, same_port: bool) -> None:
         if not same_port:
