@@ -16,6 +16,7 @@ INSTALL = ("install", "edgesdk", CHART)
 
 def test_the_example_installs_and_uninstalling_deletes_its_agents(namespace, tmp_path, monkeypatch):
     values = ("-f", EXAMPLE, "--set", "portal.enabled=true,budget=0,env[0].name=A,env[0].value=b")
+    values += ("--set", r"files.hat\.card\.toml=text")
     rendered = namespace.helm("template", "edgesdk", CHART, *values)
     namespace.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", "-", text=rendered)
     assert "viewer:password" not in rendered
@@ -34,6 +35,8 @@ def test_the_example_installs_and_uninstalling_deletes_its_agents(namespace, tmp
     provider = kubernetes_jobs(settings, problem, given.machines, tmp_path / "fleet", None, print)
     with closing(provider):
         pod = namespace.pod(provider.start("small"))
+    (files,) = (one["secret"] for one in pod["spec"]["volumes"] if one["name"] == "fleet")
+    assert [item["key"] for item in files["items"]] == ["hat.card.toml"], "not the plan file"
     assert {"name": "A", "value": "b"} in pod["spec"]["containers"][0]["env"]
     assert (
         namespace.get("services")[0]["spec"]["selector"].items()
@@ -43,6 +46,12 @@ def test_the_example_installs_and_uninstalling_deletes_its_agents(namespace, tmp
     namespace.helm("uninstall", "edgesdk")
     wait_for(lambda: not namespace.fleet_objects())
     assert len(namespace.get("persistentvolumeclaims")) == 2, "the results are kept"
+
+
+@pytest.mark.parametrize("release", ["1st", "123", "true", "9" * 53, "a.b"])
+def test_any_release_name_gives_valid_objects(namespace, release):
+    rendered = namespace.helm("template", release, CHART, "-f", EXAMPLE)
+    namespace.kubectl("apply", "--dry-run=server", "-f", "-", text=rendered)
 
 
 @pytest.mark.parametrize(

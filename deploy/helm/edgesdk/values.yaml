@@ -4,7 +4,7 @@ imagePullSecrets: []  # such as [{name: registry}]
 
 # The plan file, as TOML text. Without it, no manager runs. It is stored in a Secret.
 fleet: ""
-# Applications and profiles that the plan file names, as file name: text. Also in the Secret.
+# Applications, their modules, profiles and model cards, as file name: text. Also in the Secret.
 files: {}
 # The spending limit in US dollars. Required if a machine type has a price.
 budget: null

@@ -1,5 +1,6 @@
+{{/* A Service's name must start with a letter. */}}
 {{- define "edgesdk.name" -}}
-{{ .Release.Name | replace "." "-" | trunc 53 | trimSuffix "-" }}
+{{ regexReplaceAll "^([0-9])" .Release.Name "edgesdk-${1}" | replace "." "-" | trunc 53 | trimSuffix "-" }}
 {{- end }}
 
 {{- define "edgesdk.image" -}}
@@ -23,6 +24,25 @@ app.kubernetes.io/component: {{ last . }}
 {{- end }}
 {{- range $key := list "env" "volumeMounts" }}
 {{- $_ := set $container $key (concat (get $.Values $key) (get $container $key | default list) | default list) }}
+{{- end }}
+{{- /*
+The manager uploads Python files only. Model cards and other data are mounted where the manager has
+them, without the plan file. Their checksum replaces the pods when they change.
+*/}}
+{{- $items := list }}
+{{- $texts := list }}
+{{- range $file, $text := .Values.files }}
+{{- if not (hasSuffix ".py" $file) }}
+{{- $items = append $items (dict "key" $file "path" $file) }}
+{{- $texts = append $texts $text }}
+{{- end }}
+{{- end }}
+{{- if $items }}
+{{- $secret := dict "secretName" (printf "%s-fleet" (include "edgesdk.name" .)) "items" $items "defaultMode" 288 "optional" true }}
+{{- $_ := set $pod "volumes" (append $pod.volumes (dict "name" "fleet" "secret" $secret)) }}
+{{- $_ = set $container "volumeMounts" (append $container.volumeMounts (dict "name" "fleet" "mountPath" "/fleet" "readOnly" true)) }}
+{{- $_ = set $container "env" (append $container.env (dict "name" "FLEET_FILES_SHA256" "value" (toJson $texts | sha256sum))) }}
+{{- $_ = set $container "workingDir" ($container.workingDir | default "/fleet") }}
 {{- end }}
 {{- dict
   "image" (include "edgesdk.image" .)
@@ -80,7 +100,7 @@ spec:
         checksum/files: {{ include (print $root.Template.BasePath "/secret.yaml") $root | sha256sum }}
     spec:
       {{- if .usesApi }}
-      serviceAccountName: {{ include "edgesdk.name" $root }}
+      serviceAccountName: {{ include "edgesdk.name" $root | quote }}
       {{- end }}
       automountServiceAccountToken: {{ .usesApi }}
       enableServiceLinks: false

@@ -3,14 +3,14 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
   labels: {{- $labels | nindent 4 }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
   labels: {{- $labels | nindent 4 }}
 rules:
   - apiGroups: [batch]
@@ -35,13 +35,13 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
   labels: {{- $labels | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: {{ $name }}
+  name: {{ quote $name }}
 subjects:
   - kind: ServiceAccount
-    name: {{ $name }}
+    name: {{ quote $name }}
     namespace: {{ .Release.Namespace | quote }}
