@@ -18,6 +18,7 @@ from edgesdk.files import write_atomically
 from edgesdk.planner import Plan, Problem
 from edgesdk.provision.budget import Account, Budget
 from edgesdk.provision.fleet import FleetController
+from edgesdk.provision.fleet_handovers import HandoverJournal
 from edgesdk.provision.fleet_observer import ManagedStream
 from edgesdk.provision.fleet_report import ManageDocument
 from edgesdk.provision.manager import (
@@ -84,12 +85,13 @@ def apply_plan(
 
     *interruptibly* runs work that may be abandoned at *stop*. Raises ProviderError.
     """
-    is_local = document.provider == "local"
+    is_local, is_watched = document.provider == "local", isinstance(machines, WatchedProvider)
     with collecting_results(machines, operator, folder, run.jobs, stop, tell) as (source, ask):
         if isinstance(account, Account):
             account.begin(source.hosts(), ended_with_it=is_local)
         # Agents on this machine read the same files.
         programs = None if is_local else ProgramSender(ask, tell)
+        journal = HandoverJournal(folder / "handovers" if is_watched else None)
         live = FleetController(
             run.problem,
             run.streams,
@@ -99,6 +101,7 @@ def apply_plan(
             told=tell,
             programs=programs,
             results=True,
+            journal=journal,
         )
         manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, tell)
         if isinstance(machines, WatchedProvider):
@@ -114,11 +117,17 @@ def apply_plan(
                 manage()
             finally:
                 release_machines(source, account, tell)
-                waits = isinstance(machines, WatchedProvider) and not stop.is_set()
+                journal.clear()
+                waits = is_watched and not stop.is_set()
                 if waits and not cast(WatchedProvider, machines).wait_until_stopped(_STOPPED_S):
                     tell("some machines are still shutting down")
         else:
             interruptibly(manage)  # an unresponsive machine must not block the exit
+            if is_watched and live.machines:
+                tell(
+                    f"{len(live.machines)} machines keep running until their lease ends. Run this "
+                    "command again to adopt them, or with --duration 0 to terminate them"
+                )
         document = msgspec.structs.replace(
             final_report(document, live, time.monotonic() - began),
             released=terminates or not source.spends,

@@ -23,6 +23,7 @@ from edgesdk.planner.replanner import partners
 from edgesdk.provision.budget import Budget
 from edgesdk.provision.fleet_assigner import FleetAssigner
 from edgesdk.provision.fleet_drainer import FleetDrainer
+from edgesdk.provision.fleet_handovers import HandoverJournal
 from edgesdk.provision.fleet_observer import FleetObserver, Loss, ManagedMachine, ManagedStream
 from edgesdk.provision.fleet_placement import failover_targets, planned_places
 from edgesdk.provision.fleet_report import ManageDocument, RateDocument
@@ -48,7 +49,7 @@ class FleetController:
     warm_s: a machine's use is ignored for this long after an assignment, because starting
         cameras and loading models costs more than running them.
     silent_s: a machine is lost after not responding for this long, to at least two requests.
-    programs, results: see :class:`FleetAssigner`.
+    programs, results, journal: see :class:`FleetAssigner`.
     """
 
     problem: Problem
@@ -62,6 +63,7 @@ class FleetController:
     silent_s: float = 15.0
     programs: ProgramSender | None = None
     results: bool = False
+    journal: HandoverJournal | None = None
 
     def __post_init__(self) -> None:
         problem, streams = self.problem, self.streams
@@ -92,7 +94,7 @@ class FleetController:
         """Why the most recent machine was lost or could not be started."""
         self.observer = FleetObserver(problem, streams, fleet, self.ask, self.told, self.warm_s)
         self.assigner = FleetAssigner(
-            streams, fleet, self.ask, self.told, self.programs, self.results
+            streams, fleet, self.ask, self.told, self.programs, self.results, self.journal
         )
         self.drainer = FleetDrainer(self.assigner, self.ask, self.told)
         self._leaving: set[str] = set()  # emptied to save money
@@ -147,6 +149,7 @@ class FleetController:
         """
         hosts = {id_: host for id_, host in self.provider.hosts().items() if host.state != "gone"}
         running = self.observer.running(list(hosts.values()))
+        self.assigner.recover(hosts, running)
         leaving = [host for host in hosts.values() if host.state == "leaving"]
         drained = {host.id: running.pop(host.id) for host in leaving}
         usable = {id_: hosts[id_].kind for id_ in running if hosts[id_].kind in self.kinds}

@@ -168,6 +168,8 @@ class KubernetesApi:
                 status = error.response.status_code
             why = f"{status} {printable(error.status.message)}"
             remedy = remedy_for(why) if status == 403 else ""
+            if status == 404 and "namespaces" in why:
+                remedy = "; create the namespace, or name another with --namespace"
             if status == 401:
                 remedy = "; the credentials have expired or are invalid: renew the kubeconfig"
         elif isinstance(error, httpx2.TransportError):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.errors import EdgeError, PeerError, SinkError
+from edgesdk.errors import EdgeError, PeerError, ProviderError, SinkError
 from edgesdk.provision.provider import Ask, Host, Provider, in_parallel
 from edgesdk.records import ResultRecord
 from edgesdk.runtime.ledger import key_of, read_tail
@@ -25,6 +25,7 @@ Keep = Callable[[Sequence[ResultRecord]], None]
 _EVERY_S = 2.0
 _LAST_S = 10.0
 _WRITTEN_S = 30.0
+_BACKLOG_S = 600.0
 
 
 class ResultFile:
@@ -57,7 +58,8 @@ class ResultProvider:
 
     *jobs* names the applications in the machines' assignments. *keep* receives each result once, or
     again if this process exited before acknowledging it. A machine is terminated after its last
-    results are fetched, or after 10 s without them.
+    results are fetched, or after 10 s without them. For one that is leaving, :meth:`stop` raises
+    ProviderError instead, as long as it has results and time left.
     """
 
     def __init__(self, source: Provider, ask: Ask, jobs: Sequence[str], keep: Keep) -> None:
@@ -67,6 +69,7 @@ class ResultProvider:
         self._offsets: dict[tuple[str, str], int] = {}
         self._fetching: dict[str, threading.Lock] = {}
         self._keeping = threading.Lock()
+        self._waits_s: dict[str, float] = {}  # until when a stop may be put off
         self._stopped: set[str] = set()  # since the last listing
         self._stop = threading.Event()
         self.discarded: dict[tuple[str, str], int] = {}
@@ -83,8 +86,12 @@ class ResultProvider:
 
     def stop(self, machine: str) -> None:
         host = self._hosts.get(machine)
-        if host is not None:
-            self.fetch(host, time.monotonic() + _LAST_S)
+        is_fetched = host is None or self.fetch(host, time.monotonic() + _LAST_S)
+        if host is not None and host.state == "leaving" and not is_fetched:
+            limit_s = self._waits_s.setdefault(machine, time.monotonic() + _BACKLOG_S)
+            if time.monotonic() < min(host.ends_s, limit_s):
+                raise ProviderError(f"{machine} keeps running until its results have arrived")
+        self._waits_s.pop(machine, None)
         self._source.stop(machine)
         self._stopped.add(machine)
         if self.owns:
@@ -98,26 +105,29 @@ class ResultProvider:
             self.fetch(host, end - within_s / 2)
         self._source.close(max(0.1, end - time.monotonic()))
 
-    def fetch(self, host: Host, until_s: float) -> None:
-        """Fetches the pending results of *host* until *until_s* on the monotonic clock.
+    def fetch(self, host: Host, until_s: float) -> bool:
+        """Fetches the pending results of *host* until *until_s* on the monotonic clock, and
+        returns whether none is left to fetch.
 
         Errors are logged, and the results are fetched on the next call.
         """
         if host.live_address is None or host.id in self._stopped:
-            return
+            return True
         fetching = self._fetching.setdefault(host.id, threading.Lock())
         if not fetching.acquire(timeout=max(0.0, until_s - time.monotonic())):
-            return
+            return False
         try:
             for job in self._jobs:
                 while time.monotonic() < until_s and self._fetch_some(host, job):
                     pass
+            return time.monotonic() < until_s
         except PeerError as error:
             log.debug("results of %s: %s", host.id, error)
         except EdgeError as error:
             log.warning("%s", error)
         finally:
             fetching.release()
+        return False
 
     def _fetch_some(self, host: Host, job: str) -> bool:
         """Fetches a batch; returns whether there was anything. Raises EdgeError."""

@@ -66,7 +66,7 @@ class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         revision: The planner's revision, by which it identifies the node's assignment.
         results: Retain these applications' results until an administrator has read them.
         awaits: New cameras whose frames are skipped until ``state.give`` delivers their operator
-            states from another node, for at most ten seconds.
+            states from another node, for at most *awaits_s* seconds.
     """
 
     schema: Literal[1] = 1
@@ -75,6 +75,7 @@ class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     apps: dict[Name, ApplicationConfig] = {}
     awaits: tuple[Name, ...] = ()
     results: bool = False
+    awaits_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = WAIT_NS / 1e9
 
 
 def read_assignments(
@@ -187,7 +188,7 @@ def remember(state: Path, document: Mapping[str, Any]) -> None:
     """
     file = state / _FILE
     # Operator states are transferred only once, so a restart must not wait for them.
-    kept = {key: value for key, value in document.items() if key != "awaits"}
+    kept = {key: value for key, value in document.items() if key not in ("awaits", "awaits_s")}
     data = msgspec.json.encode({**kept, "schema": _FORMAT})
     check_document(file, _FORMAT, SinkError)
     try:
@@ -370,7 +371,7 @@ class Agent:
                 given = read_assignments(document, self._folder, self._programs)
             config = _merged(self.own_config, given, self._deployed)
             states, self._states = self._states, {}
-            until = time.monotonic_ns() + WAIT_NS
+            until = time.monotonic_ns() + int(given.awaits_s * 1e9)
             self._keep_results(given)
             found = self.node.apply(
                 config,
@@ -479,8 +480,10 @@ class Agent:
         found = states_of(given, time.monotonic_ns())
         with self._lock:
             begun = import_states(found, given.cameras, self.node.feeds, self.node.dispatcher)
-            self._states = {key: left for key, left in found.items() if key[0] not in begun}
-            return len(self._states) + sum(begun.values())
+            kept = {key: left for key, left in found.items() if key[0] not in begun}
+            # States that name no camera are sent ahead of an assignment, in several parts.
+            self._states = kept if given.cameras else self._states | kept
+            return len(kept) + sum(begun.values())
 
     def has_assigned_work(self) -> bool:
         """Returns whether this node runs assigned streams, or holds results for a manager."""

@@ -45,20 +45,26 @@ WAIT_NS = 10_000_000_000
 # an older timestamp indicates a different clock, regardless of the boot id
 _TRANSIT_NS = 60_000_000_000
 
-Key = tuple[str, str]
-"""A camera and an operator's id, which is the same on every node."""
+Key = tuple[str, ...]
+"""A camera and an operator's id, which is the same on every node; then an application, unless the
+state serves all."""
 
 States = dict[Key, tuple[Any, int]]
 """States, and by how much this node's clock is ahead of the one in their times, in ns."""
 
 
 class OperatorState(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the state of one operator on one camera."""
+    """Holds the state of one operator on one camera.
+
+    *apps* use this instance of the operator: isolated applications each have their own. Earlier
+    releases send none, and their state serves all applications.
+    """
 
     camera: str
     operator: str
     name: str = ""
     state: Any = None
+    apps: tuple[str, ...] = ()
 
 
 class NotMoved(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,22 +134,18 @@ def export_states(
         if stage.stateful
         and any((app, graph.camera) in streams for app in stage.planned.applications)
     ]
-    # Isolated applications may each have an operator with the same id. One state serves all.
-    wanted = list(
-        {(camera, stage.planned.id): (camera, stage) for camera, stage in wanted}.values()
-    )
     taken_ns = time.monotonic_ns()
-    found: dict[Key, Outcome] = {}
+    found: dict[int, Outcome] = {}
     all_there = threading.Event()
 
-    def keep(key: Key, outcome: Outcome) -> None:
-        found[key] = outcome
+    def keep(index: int, outcome: Outcome) -> None:
+        found[index] = outcome
         if len(found) == len(wanted):
             all_there.set()
 
     def ask() -> None:
-        for camera, stage in wanted:
-            done = partial(keep, (camera, stage.planned.id))
+        for index, (_, stage) in enumerate(wanted):
+            done = partial(keep, index)
             export = partial(_exported, stage.step)
             if stage.own:
                 # Export on the operator's thread, ahead of its queue, which may be long: streams
@@ -158,9 +160,9 @@ def export_states(
     states: list[OperatorState] = []
     anew: list[NotMoved] = []
     left = _MAX_BYTES
-    for camera, stage in wanted:
+    for index, (camera, stage) in enumerate(wanted):
         which = {"camera": camera, "operator": stage.planned.id, "name": stage.planned.name}
-        outcome = found.get((camera, stage.planned.id))
+        outcome = found.get(index)
         if outcome is None or outcome.values is None:
             error = None if outcome is None else outcome.error
             why = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
@@ -172,19 +174,25 @@ def export_states(
             anew.append(NotMoved(**which, why="too many states are being transferred at once"))
             continue
         left -= len(data)
-        states.append(OperatorState(**which, state=msgspec.msgpack.decode(data)))
+        apps = tuple(sorted(stage.planned.applications))
+        states.append(OperatorState(**which, state=msgspec.msgpack.decode(data), apps=apps))
     cameras = sorted({camera for _, camera in streams})
     return StateBundle(states=states, anew=anew, cameras=cameras, taken_ns=taken_ns, boot=_boot())
 
 
 def states_of(bundle: StateBundle, now_ns: int) -> States:
-    """Returns the states of *bundle* by camera and operator. If the sender has another clock, the
-    transfer is assumed to have taken no time.
+    """Returns the states of *bundle* by their key. If the sender has another clock, the transfer is
+    assumed to have taken no time.
     """
     ahead = now_ns - bundle.taken_ns
     if bundle.boot == _boot() != "" and 0 <= ahead < _TRANSIT_NS:
         ahead = 0
-    return {(state.camera, state.operator): (state.state, ahead) for state in bundle.states}
+    found: States = {}
+    for state in bundle.states:
+        key = state.camera, state.operator
+        keys: list[Key] = [(*key, app) for app in state.apps]
+        found |= dict.fromkeys(keys or [key], (state.state, ahead))
+    return found
 
 
 def import_states(
@@ -236,7 +244,9 @@ def restore(graph: StageGraph, states: States, before: StageGraph | None = None)
             renamed.add(stage.index)
         if not stage.stateful or stage.index in go_on:
             continue
-        came = states.get((graph.camera, stage.planned.id))
+        key = graph.camera, stage.planned.id
+        keys = [(*key, app) for app in stage.planned.applications]
+        came = next((states[one] for one in keys if one in states), states.get(key))
         took = came is not None and not behind and _restore_one(stage, graph.camera, *came)
         if not took and stage.planned.kind == "track":
             renamed.add(stage.index)

@@ -2,15 +2,18 @@
 
 import math
 import threading
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
-from edgesdk.errors import ProviderError
+from edgesdk.errors import PeerError, ProviderError
 from edgesdk.planner.problem import Machine, MachineType, Plan, Problem, Resource, StreamClass
 from edgesdk.provision.fleet import FleetController
+from edgesdk.provision.fleet_handovers import HandoverJournal
 from edgesdk.provision.fleet_observer import ManagedStream
 from edgesdk.provision.provider import Host
+from edgesdk.provision.results import ResultProvider
 from edgesdk.runtime.lease import ManagerLease
 
 
@@ -36,7 +39,7 @@ class MockFleet:
 
     def stop(self, machine):
         self.calls.append((machine, "stop"))
-        del self.machines[machine]
+        self.machines.pop(machine, None)
 
     def set(self, name, state, **facts):
         self.machines[name] = replace(self.machines[name], state=state, **facts)
@@ -50,6 +53,8 @@ class MockFleet:
             texts = dict.fromkeys(("node", "version", "cluster", "address"), "")
             facts = {"number": 1, "pid": 1, "seconds": self.uptime_s, "certificate_expires": ""}
             return {**texts, **facts, "streams": listed}
+        if verb == "results.read":
+            raise PeerError("mock: no such job", cause="refused")
         self.calls.append((name, verb))
         if verb == "assign":
             self.apps[name] = body["apps"]
@@ -63,12 +68,12 @@ class MockFleet:
         return {}
 
 
-def manage(mock, cameras=1, told=print, **options):
+def manage(mock, cameras=1, told=print, journal=None, **options):
     """Returns a controller that has applied a plan of one camera per machine."""
     classes, kinds = (StreamClass("a", cameras, (60,)),), (MachineType("box", (100,), 0),)
     streams = [ManagedStream("a", f"c{i}", "", "a:a", 1, stateless=False) for i in range(cameras)]
     problem = Problem((Resource("cpu", "cores", 100),), classes, kinds)
-    fleet = FleetController(problem, streams, mock, mock.ask, told=told)
+    fleet = FleetController(problem, streams, mock, mock.ask, told=told, journal=journal)
     machines = tuple(Machine(f"p{i}", "box", {"a": 1}) for i in range(cameras))
     fleet.carry_out(Plan(machines, 0, 0, "feasible"), 0.0, **options)
     return fleet
@@ -157,3 +162,77 @@ def test_an_agent_drains_until_it_is_released_and_its_lease_ends():
     is_draining.wait()
     assert lease.renew(release=True) == 30
     draining.join()
+
+
+class Killed(BaseException):
+    """The manager's process ends."""
+
+
+def fail_once(mock, at, error):
+    ask = mock.ask
+
+    def failing(address, verb, body):
+        if verb == at and failures:
+            raise failures.pop()
+        return ask(address, verb, body)
+
+    failures, mock.ask = [error], failing
+
+
+@pytest.mark.parametrize("at", ["state.take", "state.give"])
+def test_the_next_manager_repeats_an_unfinished_handover(running, tmp_path, at):
+    mock, _ = running
+    fail_once(mock, at, Killed())
+    fleet = manage(mock, journal=HandoverJournal(tmp_path), resume=True)
+    fleet.step(1.0)
+    mock.set("m1", "leaving", ends_s=120.0)
+    fleet.step(2.0)
+    mock.set("m2", "ready")
+    with pytest.raises(Killed):
+        fleet.step(3.0)
+    mock.calls.clear()
+    manage(mock, journal=HandoverJournal(tmp_path), resume=True).step(4.0)
+    assert mock.calls[:3] == [("m2", "assign"), ("m2", "assign"), ("m1", "state.take")]
+    assert mock.given == [("m2", "c0", "m1")]
+    assert not HandoverJournal(tmp_path).open
+
+
+def test_a_held_state_survives_the_manager(running, tmp_path):
+    mock, _ = running
+    mock.is_full = True
+    mock.set("m1", "leaving", ends_s=10.0)
+    manage(mock, journal=HandoverJournal(tmp_path), resume=True).step(2.0)
+    assert not mock.machines
+    mock.is_full = False
+    (tmp_path / "damaged.msgpack").write_bytes(b"\xc1")
+    fleet = manage(mock, journal=HandoverJournal(tmp_path), resume=True)
+    mock.set("m2", "ready")
+    fleet.step(3.0)
+    assert mock.given == [("m2", "c0", "m1")]
+
+
+def test_a_state_outlives_a_replacement_that_fails_during_the_handover(running):
+    mock, _ = running
+    fail_once(mock, "state.give", PeerError("mock: reset", cause="unreachable"))
+    mock.set("m1", "leaving", ends_s=120.0)
+    fleet = manage(mock, resume=True)
+    mock.set("m2", "ready")
+    fleet.step(2.0)
+    del mock.machines["m1"], mock.machines["m2"]
+    fleet.step(3.0)
+    mock.set("m3", "ready")
+    fleet.step(4.0)
+    assert mock.given == [("m3", "c0", "m1")]
+
+
+def test_a_leaving_machine_is_kept_while_it_has_results_and_time(running):
+    mock, _ = running
+    fail_once(mock, "results.read", PeerError("mock: too slow", cause="unreachable"))
+    mock.set("m1", "leaving", ends_s=math.inf)
+    mock.close = lambda within_s: None
+    with closing(ResultProvider(mock, mock.ask, ["a"], print)) as provider:
+        provider.hosts()
+        with pytest.raises(ProviderError, match="until its results have arrived"):
+            provider.stop("m1")
+        provider.stop("m1")
+    assert not mock.machines

@@ -1,5 +1,8 @@
 """A stream moves from one real agent to another, and its tracks keep their ids."""
 
+from contextlib import closing
+from functools import partial
+
 from edgesdk.cluster.transport import request
 from edgesdk.planner.autoscaler import RunningFleet
 from edgesdk.provision.fleet_assigner import FleetAssigner
@@ -44,6 +47,48 @@ def ids_by_visitor(records):
             visitor = next(k for k in range(last, last - 80, -1) if k % 80 == place)
             found.setdefault(visitor, set()).add(row["track_id"])
     return found
+
+
+TALLY = """
+import edgesdk as edge
+
+@edge.operator(version=1, state=dict)
+def tally(state: dict, frame) -> edge.Measurement:
+    state["frames"] = state.get("frames", 0) + 1
+    return edge.Measurement("tally", dict(state))
+
+@edge.app(deadline="30s")
+def counts(camera: edge.Camera):
+    return {"tally": camera.apply(tally)}
+"""
+
+
+def test_applications_on_one_camera_each_keep_their_own_state(tmp_path):
+    """One joins the other on its machine, and then both move together."""
+    (tmp_path / "tally.py").write_text(TALLY)
+    uri, app = "synthetic:?width=64&height=64&fps=20", f"{tmp_path / 'tally.py'}:counts"
+    streams = [ManagedStream(name, "door", uri, app, 20, stateless=False) for name in "ab"]
+    with closing(LocalProcesses(tmp_path / "agents", {"box": 2})) as nodes:
+        ids = nodes.start("box"), nodes.start("box")
+        wait_for(lambda: all(host.state == "ready" for host in nodes.hosts().values()))
+        fleet = RunningFleet(resources=1, streams=2, machines=2, groups=2)
+        machines = {id_: ManagedMachine(slot) for slot, id_ in enumerate(ids)}
+        assigner = FleetAssigner(streams, fleet, partial(request, nodes.operator), print)
+
+        def tallies(name):
+            found = [r for id_ in ids for r in results(tmp_path / "agents" / id_)]
+            found.sort(key=lambda record: record["captured"]["utc_ns"])
+            return [r["outputs"]["tally"]["frames"] for r in found if r["app"] == name]
+
+        for places, moved in (([0, 1], []), ([1, 1], [0]), ([0, 0], [0, 1])):
+            assigner.left.update({slot: ids[fleet.machine[slot]] for slot in moved})
+            fleet.machine[:] = places
+            assigner.assign(machines, nodes.hosts(), 0.0)
+            for name in "ab":
+                enough = len(tallies(name)) + 5
+                wait_for(lambda name=name, enough=enough: len(tallies(name)) > enough)
+    for name in "ab":
+        assert tallies(name) == list(range(1, len(tallies(name)) + 1))
 
 
 def test_tracks_keep_their_ids_and_sums_their_content(tmp_path):
