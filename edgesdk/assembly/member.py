@@ -58,11 +58,17 @@ def member_of(
             raise
         credentials = node_credentials(config.cluster, valid=False)
     roster = Roster(state_directory(config.node), credentials)
+
+    def undelivered() -> int:
+        return sum(sink.pending for sink in agent.node.result_store.sinks.stats().values())
+
     verbs = {
         **agent.verbs(),
         **history_verbs(config, lambda: agent.node),
         **membership_verbs(roster, lambda: member.peers()),
-        **lease_verbs(agent.lease, credentials, lambda *peer: member.transport.reach(*peer)),
+        **lease_verbs(
+            agent.lease, credentials, lambda *peer: member.transport.reach(*peer), undelivered
+        ),
         **(more_verbs or {}),
     }
     if folder is not None:

@@ -36,13 +36,20 @@ class LeaseRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class LeaseReply(msgspec.Struct, frozen=True, kw_only=True):
-    """*leaves_in_s* is the time until a draining agent exits; None if it is not draining."""
+    """*leaves_in_s* is the time until a draining agent exits; None if it is not draining.
+
+    *undelivered* counts the records that wait in the outboxes of its applications' own sinks.
+    """
 
     leaves_in_s: float | None = None
+    undelivered: int = 0
 
 
 def lease_verbs(
-    lease: ManagerLease, credentials: Credentials, reach: Callable[[str, int], object]
+    lease: ManagerLease,
+    credentials: Credentials,
+    reach: Callable[[str, int], object],
+    undelivered: Callable[[], int] = lambda: 0,
 ) -> dict[str, Verb]:
     """Returns the verb that answers a :class:`LeaseRequest`. *reach* dials a host and port."""
 
@@ -51,7 +58,9 @@ def lease_verbs(
             asked = msgspec.convert(body, LeaseRequest)
         except msgspec.ValidationError as error:
             raise MalformedMessage(f"malformed lease request: {error}") from None
-        reply = LeaseReply(leaves_in_s=lease.renew(release=asked.release))
+        reply = LeaseReply(
+            leaves_in_s=lease.renew(release=asked.release), undelivered=undelivered()
+        )
         for host, port in asked.peers:
             reach(host, port)
         if asked.certificates:

@@ -65,11 +65,14 @@ capacity = {{ cpu = 0.4, memory = 2 }}
 
 
 class Cameras(ThreadingHTTPServer):
-    """Serves numbered frames as MJPEG, on the node's address in the test cluster."""
+    """Serves numbered frames as MJPEG, on the node's address in the test cluster.
+
+    It is also a webhook's receiver, which answers with *status* and keeps what it has *accepted*.
+    """
 
     def __init__(self):
         super().__init__((NODE, 0), _Stream)
-        self.began = time.monotonic()
+        self.began, self.status, self.accepted = time.monotonic(), 200, []
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def uris(self, *names):
@@ -97,6 +100,13 @@ class _Stream(BaseHTTPRequestHandler):
                 data = cv2.imencode(".jpg", image)[1].tobytes()
                 head = f"--frame\r\nContent-Type: image/jpeg\r\nContent-Length: {len(data)}\r\n\r\n"
                 self.wfile.write(head.encode() + data + b"\r\n")
+
+    def do_POST(self):
+        body, status = self.rfile.read(int(self.headers["Content-Length"])), self.server.status
+        if status == 200:
+            self.server.accepted += json.loads(body)["records"]
+        self.send_response(status)
+        self.end_headers()
 
     def log_message(self, *_):
         pass

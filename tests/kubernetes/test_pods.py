@@ -154,6 +154,31 @@ def test_the_only_pod_hands_over_even_without_room_for_a_second(
         results.assert_unbroken(camera)
 
 
+HOOKED = """
+import edgesdk as edge
+from walk import tally
+
+@edge.app(deadline="5s")
+def walk(camera: edge.Camera):
+    return {"tally": camera.apply(tally).to_webhook("URL", name="tally")}
+"""
+
+
+def test_an_evicted_pod_waits_for_its_webhook(namespace, manage, cameras, results, tmp_path):
+    (tmp_path / "hooked.py").write_text(HOOKED.replace("URL", cameras.uris("hook")["hook"]))
+    cameras.status = 503
+    manage(fleet_file(cameras.uris("door")).replace("walk.py", "hooked.py"))
+    results.wait_for_more("door")
+    (first,) = results.nodes("door")
+    evict(namespace, first)
+    wait_for(lambda: results.nodes("door")[-1] != first, "the handover", every=0.3)
+    results.wait_for_more("door")
+    cameras.status = 200
+    wait_for_move(namespace, results, "door", first)
+    wanted = set(results.tallies("door", "analysed"))
+    wait_for(lambda: wanted <= {one["outputs"]["tally"]["analysed"] for one in cameras.accepted})
+
+
 def test_an_api_outage_stalls_no_stream(namespace, manage, cameras, results):
     with closing(FaultyProxy()) as proxy:
         file = str(namespace.write_kubeconfig(proxy.url))

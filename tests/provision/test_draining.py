@@ -25,6 +25,7 @@ class MockFleet:
     def __init__(self):
         self.machines, self.apps, self.calls, self.given = {}, {}, [], []
         self.uptime_s, self.is_full, self.started = 1000.0, False, 0
+        self.undelivered = 0
 
     def hosts(self):
         return dict(self.machines)
@@ -53,6 +54,8 @@ class MockFleet:
             texts = dict.fromkeys(("node", "version", "cluster", "address"), "")
             facts = {"number": 1, "pid": 1, "seconds": self.uptime_s, "certificate_expires": ""}
             return {**texts, **facts, "streams": listed}
+        if verb == "lease":
+            return {"undelivered": self.undelivered}
         if verb == "results.read":
             raise PeerError("mock: no such job", cause="refused")
         self.calls.append((name, verb))
@@ -162,6 +165,21 @@ def test_an_agent_drains_until_it_is_released_and_its_lease_ends():
     is_draining.wait()
     assert lease.renew(release=True) == 30
     draining.join()
+
+
+@pytest.mark.parametrize(("left", "now_s"), [(0, 4.0), (7, 110.0)])
+def test_a_leaving_machine_gets_time_for_its_own_sinks(running, left, now_s):
+    (mock, _), told = running, []
+    mock.undelivered = 7
+    mock.set("m1", "leaving", ends_s=120.0)
+    fleet = manage(mock, told=told.append, resume=True)
+    mock.set("m2", "ready")
+    fleet.step(3.0)
+    assert mock.calls[-1] == ("m2", "state.give")
+    mock.undelivered = left
+    fleet.step(now_s)
+    assert mock.calls[-1] == ("m1", "stop")
+    assert any("ends with 7 records" in words for words in told) == bool(left)
 
 
 class Killed(BaseException):
