@@ -222,6 +222,7 @@ class MachineTemplate:
             "name": "agent",
             "image": settings.image,
             "command": ["edgesdk"],
+            "workingDir": "/data",
             "args": [
                 *("agent", "--config", "/etc/edgesdk/node.toml"),
                 *("--lease", str(settings.lease_seconds)),

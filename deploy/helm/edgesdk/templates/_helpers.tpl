@@ -26,8 +26,8 @@ app.kubernetes.io/component: {{ last . }}
 {{- $_ := set $container $key (concat (get $.Values $key) (get $container $key | default list) | default list) }}
 {{- end }}
 {{- /*
-The manager uploads Python files only. Model cards and other data are mounted where the manager has
-them, without the plan file. Their checksum replaces the pods when they change.
+The manager uploads Python files only. Model cards and other data are mounted one by one, because a
+model is downloaded beside its card. Their checksum replaces the pods when they change.
 */}}
 {{- $items := list }}
 {{- $texts := list }}
@@ -35,14 +35,14 @@ them, without the plan file. Their checksum replaces the pods when they change.
 {{- if not (hasSuffix ".py" $file) }}
 {{- $items = append $items (dict "key" $file "path" $file) }}
 {{- $texts = append $texts $text }}
+{{- $mount := dict "name" "fleet" "mountPath" (printf "/data/%s" $file) "subPath" $file "readOnly" true }}
+{{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
 {{- end }}
 {{- end }}
 {{- if $items }}
-{{- $secret := dict "secretName" (printf "%s-fleet" (include "edgesdk.name" .)) "items" $items "defaultMode" 288 "optional" true }}
+{{- $secret := dict "secretName" (printf "%s-fleet" (include "edgesdk.name" .)) "items" $items "defaultMode" 288 }}
 {{- $_ := set $pod "volumes" (append $pod.volumes (dict "name" "fleet" "secret" $secret)) }}
-{{- $_ = set $container "volumeMounts" (append $container.volumeMounts (dict "name" "fleet" "mountPath" "/fleet" "readOnly" true)) }}
 {{- $_ = set $container "env" (append $container.env (dict "name" "FLEET_FILES_SHA256" "value" (toJson $texts | sha256sum))) }}
-{{- $_ = set $container "workingDir" ($container.workingDir | default "/fleet") }}
 {{- end }}
 {{- dict
   "image" (include "edgesdk.image" .)
