@@ -155,7 +155,7 @@ NAMED_ON_PURPOSE = {
     # Plug-ins: the built-in backends are loaded by name, like those of other packages.
     "edgesdk/inference/discovery.py": {"backends"},
     # Names of loggers, not imports.
-    "edgesdk/log.py": {"cluster", "integrations", "models"},
+    "edgesdk/log.py": {"cluster", "integrations", "models", "web"},
     # Recognises the command line of a job that release 9540f5f started; never runs it.
     "edgesdk/host/process.py": {"cli"},
 }

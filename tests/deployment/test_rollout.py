@@ -14,6 +14,7 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.config import Config, parse_config
 from edgesdk.deployment import DeploymentReport
+from edgesdk.deployment.documents import ApplicationsReport
 from edgesdk.errors import ConfigError, UsageError
 from edgesdk.listen import free_port
 from tests.waiting import wait_for
@@ -72,6 +73,17 @@ class Site:
         (source / "lib" / "helper.py").write_text(f"def number(width):\n    return {number}\n")
         return deployment.deploy(self.connect(), f"{source}/people.py:people", watch=2, **options)
 
+    def complete_list(self) -> ApplicationsReport:
+        """Asks again until all nodes answer: on a busy machine, one may miss the time limit."""
+        reports = []
+
+        def is_complete() -> bool:
+            reports.append(deployment.list_applications(self.connect()))
+            return not reports[-1].missing
+
+        wait_for(is_complete, "an answer from every node")
+        return reports[-1]
+
     def wait_for_output(self, name: str, number: int, camera: str = "door") -> None:
         def has_it() -> bool:
             stream = self.nodes[name].node.result_streams.get(("people", camera))
@@ -107,7 +119,7 @@ def test_the_life_of_a_deployment_with_a_node_that_is_often_offline(site: Site) 
     site.start("c")
     for name, number in ("a", 2), ("b", 1), ("c", 1):
         site.wait_for_output(name, number)
-    listed = deployment.list_applications(site.connect())
+    listed = site.complete_list()
     assert [row.version for row in listed.applications[:2]] == [stopped.version, first.version]
     assert "--rollback people" in listed.notes["people"]
 
