@@ -76,6 +76,7 @@ def follow(pages, folder):
     return count
 
 
+@pytest.mark.slow
 def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
     # Downloads come from the user's cache, but the reader's own cards and choices stay apart.
     registry = ModelRegistry()

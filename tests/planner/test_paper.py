@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from edgesdk.planner.cam2 import builtin_scenarios
 from edgesdk.planner.paper_tables import paper_rows
 
 
+@pytest.mark.slow
 def test_twenty_of_the_papers_twenty_one_rows_come_about_exactly_at_its_costs() -> None:
     scenarios = builtin_scenarios()
     found = [

@@ -238,6 +238,7 @@ def _small_wheel(folder):
     return file
 
 
+@pytest.mark.slow
 def test_a_machine_installs_the_wheel_that_was_named_and_no_other(server, tmp_path):
     file = _small_wheel(tmp_path / "www")
     right = hashlib.sha256(file.read_bytes()).hexdigest()
