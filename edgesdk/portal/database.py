@@ -84,6 +84,9 @@ CREATE TABLE deleted_camera (
     local INTEGER NOT NULL);
 -- A job that a user deleted keeps its row, so that its id and its cost stay.
 ALTER TABLE job ADD COLUMN hidden INTEGER NOT NULL DEFAULT 0;
+-- Downloaded records of earlier jobs do not change: they keep the image paths of the job's folder.
+ALTER TABLE job ADD COLUMN stored_paths INTEGER NOT NULL DEFAULT 0;
+UPDATE job SET stored_paths = 1;
 CREATE TABLE setting (name TEXT PRIMARY KEY, value NOT NULL);
 """,
 )

@@ -138,13 +138,19 @@ def _filtered(file: Path, reasons: Callable[[str], str]) -> Iterator[dict[str, A
         yield {**record, "reason": reasons(record["reason"])} if record.get("reason") else record
 
 
-def results_jsonl(file: Path, names: Names, reasons: Callable[[str], str] = str) -> Iterator[bytes]:
-    """Yields the records with their camera's display name and id. *reasons* filters the reason of
-    each, which may name the camera's address."""
+def results_jsonl(
+    file: Path, names: Names, reasons: Callable[[str], str] = str, *, stored_paths: bool = False
+) -> Iterator[bytes]:
+    """Yields the records with their camera's display name and id, and with each image's path in
+    :func:`pictures_zip` as its ``file``, unless *stored_paths* is set. *reasons* filters the reason
+    of each, which may name the camera's address."""
     encode = msgspec.json.Encoder().encode_lines
     some = []
     for record in _filtered(file, reasons):
         known = names.get(record["camera"], {})
+        for name, picture in () if stored_paths else _pictures(record["outputs"]):
+            if picture.get("file"):
+                picture["file"] = _archive_path(record, name, names)
         some.append({**record, "camera": known.get("name"), "camera_id": known.get("id")})
         if len(some) == 200:
             yield encode(some)
@@ -178,27 +184,35 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
     yield from csv_chunks([*known_columns, *columns], rows())
 
 
-def pictures_zip(file: Path, names: Names) -> Iterator[bytes]:
-    """Streams a ZIP archive of all images, each under the path that its record has as ``file``."""
+def pictures_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Iterator[bytes]:
+    """Streams a ZIP archive of all images, named ``CAMERA/TIME-OUTPUT.jpg``. With *stored_paths*,
+    each is also under the path that its stored record has as ``file``."""
     out = _Pieces()
     with zipfile.ZipFile(out, "w", zipfile.ZIP_STORED) as archive:
         for record in records(file):
             at = _time(record)
             for name, picture in _pictures(record["outputs"]):
-                path = str(picture.get("file") or _embedded_path(record, name, names))
-                # A script can put any path into a record, and it must not escape when unpacked.
-                if path.startswith("/") or "\\" in path or ".." in path.split("/"):
+                data = picture_bytes(file, picture)
+                if data is None:
                     continue
-                data = None if path in archive.NameToInfo else picture_bytes(file, picture)
-                if data is not None:
-                    archive.writestr(zipfile.ZipInfo(path, at.timetuple()[:6]), data)
+                paths = [_archive_path(record, name, names)]
+                if stored_paths and _stays_inside(stored := str(picture.get("file") or "")):
+                    paths.append(stored)
+                for path in paths:
+                    if path not in archive.NameToInfo:
+                        archive.writestr(zipfile.ZipInfo(path, at.timetuple()[:6]), data)
                 if out.size > _PIECE:
                     yield out.take()
     yield out.take()
 
 
-def _embedded_path(record: Mapping[str, Any], name: str, names: Names) -> str:
-    """Returns ``CAMERA/TIME-NAME.jpg`` for an image that is embedded in its record."""
+def _stays_inside(path: str) -> bool:
+    """A script can put any path into a record, and it must not escape when unpacked."""
+    return path[:1] not in ("", "/") and "\\" not in path and ".." not in path.split("/")
+
+
+def _archive_path(record: Mapping[str, Any], name: str, names: Names) -> str:
+    """Returns ``CAMERA/TIME-NAME.jpg`` for the image *name* of *record*."""
     known = names.get(record["camera"], {})
     clock = _time(record).strftime("%Y%m%dT%H%M%S.%f")[:-3]
     return f"{_file_name(str(known.get('name')))}_{known.get('id')}/{clock}-{_file_name(name)}.jpg"
@@ -218,7 +232,7 @@ def picture_bytes(results: Path, picture: Mapping[str, Any]) -> bytes | None:
         return None
 
 
-def _pictures(value: Any, name: str = "") -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _pictures(value: Any, name: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the name and value of each image in a record's outputs."""
     if isinstance(value, dict):
         if value.get("type") == "picture":

@@ -184,5 +184,10 @@ def test_portal_keeps_cameras_accounts_jobs_and_results(written, monkeypatch) ->
         results = client.get("jobs/1/results.jsonl").text.splitlines()
         assert_whole([json.loads(line) for line in results], was["results"])
         with zipfile.ZipFile(BytesIO(client.get("jobs/1/pictures.zip").content)) as images:
-            served = sorted(images.read(name) for name in images.namelist())
-    assert served == sorted(file.read_bytes() for file in Path("portal").rglob("*.jpg"))
+            served = {name: images.read(name) for name in images.namelist()}
+    # Each image is under its released name, and under the path that its record has.
+    job = Path("portal/jobs/1")
+    stored = {str(file.relative_to(job)): file.read_bytes() for file in job.rglob("*.jpg")}
+    assert stored
+    assert {name: served.pop(name) for name in stored} == stored
+    assert sorted(served.values()) == sorted(stored.values())

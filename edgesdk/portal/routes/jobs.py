@@ -107,7 +107,8 @@ def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Cal
         row = call.job()
         job = row["id"]
         reasons = call.cameras.reasons(json.loads(row["cameras"]), admin=call.user.may("admin"))
-        pieces = make(call.portal.jobs.process(job).results, names_of(call.cameras, row), reasons)
+        results, names = call.portal.jobs.process(job).results, names_of(call.cameras, row)
+        pieces = make(results, names, reasons, stored_paths=bool(row["stored_paths"]))
         file = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', row['program'])}-{job}-{name}"
         disposition = {"content-disposition": f'attachment; filename="{file}"'}
         return StreamingResponse(pieces, media_type=kind, headers=disposition)
@@ -115,8 +116,12 @@ def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Cal
     return answer
 
 
-def _archive(file: Path, names: Names, reasons: object) -> Iterator[bytes]:
-    return pictures_zip(file, names)
+def _table(file: Path, names: Names, reasons: Callable[[str], str], **_: bool) -> Iterator[bytes]:
+    return results_csv(file, names, reasons)
+
+
+def _archive(file: Path, names: Names, reasons: object, *, stored_paths: bool) -> Iterator[bytes]:
+    return pictures_zip(file, names, stored_paths=stored_paths)
 
 
 def _newest_picture(call: Call) -> Response:
@@ -139,7 +144,7 @@ ROUTES = (
     Route("GET", "/api/jobs/{id:int}", "viewer", _job),
     Route("POST", "/api/jobs/{id:int}/stop", "runner", _stop_job, changes=_named_job),
     Route("GET", "/api/jobs/{id:int}/results.csv", "viewer",
-          _download(results_csv, CSV_MEDIA_TYPE, "results.csv")),
+          _download(_table, CSV_MEDIA_TYPE, "results.csv")),
     Route("GET", "/api/jobs/{id:int}/results.jsonl", "viewer",
           _download(results_jsonl, "application/x-ndjson", "results.jsonl")),
     Route("GET", "/api/jobs/{id:int}/pictures.zip", "viewer",
