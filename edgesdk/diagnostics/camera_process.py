@@ -19,6 +19,8 @@ _TIMEOUT_S = 120
 _AT_ONCE = 2
 # Repeated attempts with a wrong password make many cameras lock the account.
 _REUSE_S = 15.0
+# `-m` would import from the working directory first, which may be a checkout without the C module.
+_PROGRAM = f"import sys; sys.path = [p for p in sys.path if p]; import {__name__} as m; m._main()"
 
 
 class CameraDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +55,7 @@ class CameraDiagnoses:
                 raise UsageError(f"the cameras {busy} are being tested; try again in a minute")
             try:
                 process = self._processes[camera] = subprocess.Popen(
-                    [sys.executable, "-m", __name__],
+                    [sys.executable, "-c", _PROGRAM],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.DEVNULL,  # FFmpeg's messages may contain the password
@@ -93,7 +95,3 @@ def _main() -> None:
     except EdgeError as error:
         found = CameraDiagnosis(error=str(error))
     sys.stdout.buffer.write(msgspec.json.encode(found))
-
-
-if __name__ == "__main__":
-    _main()

@@ -1,9 +1,11 @@
-"""The time series of the cluster view."""
+"""The time series and the camera test of the cluster view."""
 
 from msgspec.structs import replace
 
 from edgesdk.diagnostics.activity import SAMPLES, STEP_S, ActivityLog, counters_of
+from edgesdk.diagnostics.camera_process import CameraDiagnoses
 from edgesdk.snapshot import HistogramView, PoolView
+from tests.waiting import wait_for
 
 
 def test_rates_follow_the_counters_across_a_restart_and_a_pause(scene):
@@ -33,3 +35,12 @@ def test_requests_of_an_nvr_count_only_on_the_node_that_serves_them(scene):
     door = "people", "door"
     assert (found["done", door], found["dropped", door]) == (1140, 59)
     assert ("dropped", "pool") not in counters_of(now, {}, None)
+
+
+def test_a_camera_test_ignores_modules_in_the_working_directory(tmp_path, monkeypatch):
+    (tmp_path / "msgspec.py").write_text("raise SystemExit(1)")
+    monkeypatch.chdir(tmp_path)
+    diagnoses, uri = CameraDiagnoses(), f"file:{tmp_path}/missing.mp4"
+    diagnoses.start("door", uri)
+    wait_for(lambda: not diagnoses.state("door", uri).running, "the test ends")
+    assert "missing.mp4" in str(diagnoses.state("door", uri))
