@@ -21,6 +21,11 @@ _FRESH_S = 60.0
 _KEPT_BYTES = 64 << 20
 _WORKERS = 6
 _VIDEO_S = 15.0
+# `-m` would import from the working directory first, which may be a checkout without the C module.
+_FIRST_FRAME = (
+    "import runpy, sys; sys.path = [p for p in sys.path if p]; "
+    "runpy.run_module('edgesdk.portal.first_frame', run_name='__main__')"
+)
 _PERIOD_S = 1.0
 _A_SECOND = 3  # maximum scheduled health checks per second
 
@@ -120,7 +125,7 @@ def _first_frame(address: str) -> bytes:
     # Pass the URL on standard input, because all local users can see arguments.
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "edgesdk.portal.first_frame"],
+            [sys.executable, "-c", _FIRST_FRAME],
             input=address.encode(),
             capture_output=True,
             timeout=_VIDEO_S,
