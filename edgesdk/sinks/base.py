@@ -16,7 +16,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from edgesdk import deprecated
 from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.records import ResultRecord, SinkState, SinkStats, encode, record_id
 from edgesdk.redaction import redact, redact_url
-from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxEntry, OutboxLimits
+from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxCounts, OutboxEntry, OutboxLimits
 
 Record = ResultRecord | Mapping[str, Any]
 
@@ -124,6 +124,7 @@ class Sink:
         self._delivered = 0
         self._refused = 0
         self._unwritable = 0
+        self._leaving = 0  # records being removed from the outbox and not yet counted
         self._retries = 0
         self._last_error: str | None = None
         self._quiet_until = 0.0
@@ -154,7 +155,7 @@ class Sink:
         deadline = time.monotonic() + timeout
         self._try_now.set()
         with self._empty:
-            while self._outbox.counts().pending:
+            while self._counts().pending:
                 left = deadline - time.monotonic()
                 if left <= 0 or not self._thread.is_alive():
                     return False
@@ -178,8 +179,8 @@ class Sink:
 
     def stats(self) -> SinkStats:
         """Returns the sink's state and counters. Thread-safe."""
-        counts = self._outbox.counts()
         with self._lock:
+            counts = self._counts()
             return SinkStats(
                 name=self.name,
                 kind=self.kind,
@@ -193,6 +194,12 @@ class Sink:
                 undurable=counts.undurable,
                 last_error=counts.error or self._last_error,
             )
+
+    def _counts(self) -> OutboxCounts:
+        """Returns the outbox's counts, in which a record is pending until it has been counted as
+        delivered or discarded. Requires _lock, which is not held while the disk is written."""
+        counts = self._outbox.counts()
+        return replace(counts, pending=max(counts.pending, self._leaving))
 
     def _run(self) -> None:
         failures = 0
@@ -233,12 +240,14 @@ class Sink:
             delivery = DeliveryReport(away=WriterUnavailable(f"{type(error).__name__}: {error}"))
         if len(delivery.done) + len(delivery.refused) < len(entries) and delivery.away is None:
             delivery.away = WriterUnavailable("the receiver did not acknowledge every record")
-        # Before the records leave the outbox: flush() may return as soon as they have.
         for reason in set(delivery.refused.values()):
             self._tell(f"permanently rejected and discarded: {reason}")
+        with self._lock:
+            self._leaving = len(delivery.done) + len(delivery.refused)
         delivered = self._outbox.remove(delivery.done)
         refused = self._outbox.remove(delivery.refused)
         with self._empty:
+            self._leaving = 0
             self._delivered += delivered
             self._refused += refused
             if delivery.away is None:

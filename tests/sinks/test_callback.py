@@ -27,7 +27,7 @@ def test_a_function_that_fails_once_is_called_again_with_the_same_record(record)
     sink = CallbackSink(fails_once)
     sink.start()
     sink.put(record(1))
-    assert sink.flush(10)
+    assert sink.flush(PATIENCE)
     sink.close()
     assert calls == ["people/door/1/1/1790000000000000001"] * 2
     stats = sink.stats()
@@ -46,7 +46,7 @@ def test_a_record_that_always_makes_it_fail_is_discarded_and_the_next_is_deliver
     sink.start()
     for sequence in (0, 1, 2):
         sink.put(record(sequence))
-    assert sink.flush(10)
+    assert sink.flush(PATIENCE)
     stats = sink.stats()
     sink.close()
     assert seen == [0, 2]

@@ -1,11 +1,15 @@
 """``to_sink`` gives a custom writer the outbox on disk."""
 
+import threading
+
 import pytest
 
 import edgesdk as edge
 from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import GraphError, SinkError
 from edgesdk.sinks import RecordWriter
+from edgesdk.sinks.base import Sink
+from edgesdk.sinks.outbox import Outbox, OutboxLimits
 from tests.waiting import PATIENCE, wait_for
 
 CAMERAS = {"a": "synthetic:?fps=25", "b": "synthetic:?fps=25"}
@@ -64,3 +68,26 @@ def test_a_wrong_writer_is_explained(tmp_path):
     ):
         with pytest.raises(kind, match=text):
             start(tmp_path, lambda writer=writer: writer)
+
+
+def test_a_record_is_pending_until_it_is_counted_as_delivered(record):
+    removed, proceed = threading.Event(), threading.Event()
+
+    class Interrupted(Outbox):
+        def remove(self, sequences):
+            count = super().remove(sequences)
+            removed.set()
+            assert proceed.wait(PATIENCE)
+            return count
+
+    sink = Sink("mock", Mock(lambda ids: None), Interrupted(OutboxLimits()))
+    sink.start()
+    sink.put(record(1))
+    assert removed.wait(PATIENCE)
+    flushed, between = sink.flush(0), sink.stats()
+    proceed.set()
+    assert sink.flush(PATIENCE)
+    after = sink.stats()
+    sink.close()
+    assert (flushed, between.pending, between.delivered) == (False, 1, 0)
+    assert (after.pending, after.delivered) == (0, 1)
