@@ -118,7 +118,9 @@ class Recorder:
         self._muxed = 0  # frames still buffered in the muxer
         self._first = False
         self._last_us = -1
-        self._newest_ns = 0  # the latest frame of the files before
+        self._newest_ns = 0  # when the latest frame is shown
+        self._decoded_ns = 0  # when the latest packet is decoded
+        self._undated_us: int | None = None  # see _decoding_time
         self._shift_us = 0  # from the camera's clock to the file's
 
     @property
@@ -256,8 +258,8 @@ class Recorder:
 
     def _time_in(self, file: VideoFile, packet: Packet[Any], now_ns: int) -> int:
         """Returns when *packet* is shown in *file*, in microseconds."""
-        decoded_us = _microseconds(packet.dts, packet.time_base)
         shown_us = _microseconds(packet.pts, packet.time_base)
+        decoded_us = self._decoding_time(_microseconds(packet.dts, packet.time_base), shown_us)
         step = 0 if decoded_us is None else decoded_us + self._shift_us - self._last_us
         if not 0 < step <= _STEP_MAX_US or self._last_us < 0:
             # The first, or the camera's clock stands or jumps: the time of arrival counts.
@@ -266,8 +268,38 @@ class Recorder:
             self._shift_us = self._last_us + step - (decoded_us or 0)
         self._last_us += step
         late = 0 if shown_us is None or decoded_us is None else max(0, shown_us - decoded_us)
-        self._newest_ns = max(self._newest_ns, file.began_ns + (self._last_us + late) * 1000)
+        self._decoded_ns = file.began_ns + self._last_us * 1000
+        self._newest_ns = max(self._newest_ns, self._decoded_ns + late * 1000)
         return self._last_us + late
+
+    def _decoding_time(self, decoded_us: int | None, shown_us: int | None) -> int | None:
+        """Returns a packet's decoding time, also for the first ones of a stream with B-frames.
+
+        FFmpeg cannot derive theirs from RTSP or Matroska. They get consecutive microseconds until
+        the stream's own times take over, which keeps their frames in the order of display.
+        """
+        if self._last_us < 0:
+            self._undated_us = shown_us if decoded_us is None else None
+        elif self._undated_us is not None:
+            self._undated_us += 1
+            is_near = shown_us is not None and abs(shown_us - self._undated_us) <= _STEP_MAX_US
+            if not is_near or (decoded_us is not None and decoded_us > self._undated_us):
+                self._undated_us = None
+        return decoded_us if self._undated_us is None else self._undated_us
+
+    def _start_time(self, key_frame: Packet[Any], now_ns: int) -> int:
+        """Returns time 0 of a new file: now, or up to a second later to keep the times increasing.
+
+        With B-frames, *key_frame* is shown some time after that. Adding this delay again for every
+        file would move the recording ahead of the clock.
+        """
+        delay_us = 0
+        if key_frame.pts is not None and key_frame.dts is not None:
+            delay_us = max(
+                0, _microseconds(key_frame.pts - key_frame.dts, key_frame.time_base) or 0
+            )
+        latest_ns = max(self._decoded_ns, self._newest_ns - delay_us * 1000)
+        return latest_ns + 1_000_000 if 0 <= latest_ns - now_ns < 1_000_000_000 else now_ns
 
     def _begin_file(
         self, key_frame: Packet[Any], stream: VideoStream | tuple[str, int, int], now_ns: int
@@ -280,8 +312,7 @@ class Recorder:
                 self._error = "not recorded: the stream has not sent its parameter sets yet"
                 return
             stream, self._version = template, self._sets.version
-        if 0 <= self._newest_ns - now_ns < 1_000_000_000:
-            now_ns = self._newest_ns + 1_000_000  # keep the times increasing
+        now_ns = self._start_time(key_frame, now_ns)
         file = VideoFile(hour_folder(self._folder, now_ns), now_ns // 1_000_000 % HOUR_MS, now_ns)
         self._file, self._newest_ns, self._last_us, self._first = file, now_ns, -1, True
         try:

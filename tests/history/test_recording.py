@@ -206,3 +206,41 @@ def test_lost_video_is_logged_when_it_begins_and_with_its_count_when_it_ends(
         "camera door: hangs; 0 frames were lost so far",
         "camera door: recording resumed; 12 frames were lost so far",
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "codec", "params"),
+    [
+        ("closed.mp4", "x264", "b-adapt=0"),
+        ("open.mp4", "x265", "b-adapt=0:open-gop=1:log-level=none:pools=none"),
+        # Like RTSP, Matroska has no decoding times, and FFmpeg derives none for the first packets.
+        ("undated.mkv", "x264", "b-adapt=0"),
+    ],
+)
+def test_b_frames_keep_their_times_across_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, codec: str, params: str
+) -> None:
+    with av.open(str(tmp_path / name), "w") as video:
+        options = {f"{codec}-params": f"keyint=10:min-keyint=10:scenecut=0:bframes=3:{params}"}
+        stream = video.add_stream(f"lib{codec}", rate=10, options=options, width=64, height=64)
+        for number in range(150):
+            pixels = np.full((64, 64, 3), number, np.uint8)
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "bgr24")))
+        video.mux(stream.encode())
+    start_ns = now_ns = 1_790_000_000 * 10**9
+    monkeypatch.setattr("edgesdk.capture.recorder.time", SimpleNamespace(time_ns=lambda: now_ns))
+    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)
+    recorder, taken = Recorder(tmp_path / "door"), {}
+    with av.open(str(tmp_path / name)) as video:
+        for packet in (packet for packet in video.demux() if packet.size):
+            recorder.place(packet, video.streams.video[0])
+            taken[packet.pts] = recorder.taken_ns(packet.opaque)
+            recorder.write(packet)
+            now_ns += 100_000_000
+    recorder.close()
+    assert frames_in(tmp_path / "door") > 100
+    assert recorder.lost == 0
+    times_ms = np.array([taken[pts] - start_ns for pts in sorted(taken)]) / 1e6
+    assert np.diff(times_ms).min() > 99
+    late_ms = times_ms - 100 * np.arange(150)
+    assert 0 <= late_ms.min() <= late_ms.max() <= 201  # at most the encoder's delay
