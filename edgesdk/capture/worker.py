@@ -227,10 +227,11 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
             reader = _connect(config, control, publisher)
             damaged = control.status.damaged  # in the rounds before
             control.describe(reader, damaged)
-            media, last = MediaTime(), None
+            media, first, last = MediaTime(), None, None
             for picture in reader:
                 if source.kind is not Kind.RECORDING:  # a recording has its own capture times
                     last = media.place(picture.media_ns, _frame_ns(picture))
+                    first = last if first is None else first
                     picture.media_ns = last + offset
                 played += 1
                 if played > skip:
@@ -241,9 +242,9 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
                 control.describe(reader, damaged)
             control.describe(reader, damaged)
             reader.close()
-            if not source.loop or last is None:
+            if not source.loop or first is None or last is None:
                 break
-            offset += last + _frame_ns(picture)
+            offset += last - first + _frame_ns(picture)
         publisher.end()
     except Exception as error:
         publisher.end()

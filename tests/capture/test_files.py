@@ -108,6 +108,21 @@ def test_a_looped_file_goes_on_in_one_incarnation_and_forwards_in_time(
     assert np.allclose(np.diff([at for _, _, at in seen]), 40e6, atol=1e6)
 
 
+def test_a_looped_file_that_begins_at_one_hour_has_no_pause_between_rounds(
+    cameras: Cameras, tmp_path: Path
+) -> None:
+    with av.open(str(tmp_path / "late.ts"), "w") as container:
+        stream = container.add_stream("libx264", rate=25, width=64, height=64)
+        for number in range(10):
+            frame = av.VideoFrame.from_ndarray(np.zeros((64, 64, 3), np.uint8), "bgr24")
+            frame.pts = 25 * 3600 + number
+            container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+    name = cameras.add(f"{tmp_path / 'late.ts'}?pace=fast&loop=1")
+    seen = cameras.read(name, count=30, visit=lambda f: f.properties.capture_mono_ns)
+    assert np.allclose(np.diff(seen), 40e6, atol=1e6)
+
+
 def test_the_rate_of_a_raw_stream_is_what_the_user_says(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
