@@ -291,7 +291,8 @@ def _copy(
         decoded = packet.pts if packet.dts is None else packet.dts
         if first_us is None:
             first_us = shown_us
-            clock.begin(segment, first_us)
+            # In an open GOP, frames that follow the key frame are shown before it.
+            clock.begin(segment, min(first_us, segment.first_us) if is_continued else first_us)
         elif shown_us < first_us and not is_continued:
             continue  # in an open GOP, it depends on frames that the clip lacks
         dts = clock.ticks(_microseconds(decoded, source.time_base), shown=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import av
@@ -17,6 +18,7 @@ from edgesdk.history.spans import Span
 from edgesdk.web.past_clips import byte_range
 from tests.history.scenes import SIZE, box_at, record, store_tracks
 from tests.history.stored import HOUR, NOW, SECOND
+from tests.history.test_accidents import properties
 
 START = NOW + HOUR // 2 - 2 * SECOND  # the second segment is in the next hour
 
@@ -50,6 +52,31 @@ def test_a_stream_copy_spans_segments_hours_and_gaps(tmp_path: Path, codec: str,
     assert (found, warnings) == (tag, [])
     assert places[:41] == [*range(10, 40), *range(70, 81)], "from the key frame before"
     assert times == [number / 10 for number in range(len(times))]
+
+
+def test_an_open_gop_that_arrives_early_follows_the_frames_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with av.open(str(tmp_path / "open.mp4"), "w") as video:
+        params = "keyint=10:scenecut=0:bframes=3:b-adapt=0:open-gop=1:log-level=none:pools=none"
+        stream = video.add_stream("libx265", 10, {"x265-params": params}, width=64, height=64)
+        for _ in range(40):
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(np.zeros((64, 64, 3), np.uint8))))
+        video.mux(stream.encode())
+    clock = SimpleNamespace(time_ns=lambda: now_ns)
+    monkeypatch.setattr("edgesdk.capture.recorder.time", clock)
+    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)
+    recorder, now_ns = Recorder(tmp_path / "door"), START
+    with av.open(str(tmp_path / "open.mp4")) as video:
+        for number, packet in enumerate(packet for packet in video.demux() if packet.size):
+            now_ns += 0 if packet.is_keyframe else 10**8
+            recorder.place(packet, video.streams.video[0])
+            place = packet.opaque
+            recorder.write(packet)
+            recorder.note(place, number, 1, properties(recorder.taken_ns(place), number), 0)
+    recorder.close()
+    export(tmp_path, 0, 10)
+    assert played(tmp_path / "clip.mp4")[1] == [number / 10 for number in range(40)]
 
 
 def test_changing_formats_and_mjpeg_are_encoded_exactly(tmp_path: Path) -> None:
