@@ -42,10 +42,25 @@ class ArrivalClock:
         self._newest: tuple[int, int] = (0, 0)
         self._presented: int | None = None
         self._last = 0
+        self._stamps: tuple[int, int] | None = None  # presentation and decoding, of the last packet
+        self._has_b_frames = False
 
-    def arrived(self, presentation_ns: int, arrival_ns: int) -> None:
-        """Records a packet. Call it in arrival order."""
-        offset = arrival_ns - presentation_ns
+    def arrived(
+        self, presentation_ns: int, arrival_ns: int, decoding_ns: int | None = None
+    ) -> None:
+        """Records a packet. Call it in arrival order.
+
+        Once B-frames have been seen, the offset follows *decoding_ns*. Their presentation times
+        jump ahead by a varying number of frames, which would look like a clock that is set.
+        """
+        stamp_ns = presentation_ns
+        if decoding_ns is not None:
+            before, self._stamps = self._stamps, (presentation_ns, decoding_ns)
+            is_reordered = before and presentation_ns < before[0] and decoding_ns > before[1]
+            if is_reordered and not self._has_b_frames:
+                self._has_b_frames, self._least = True, None
+            stamp_ns = decoding_ns if self._has_b_frames else presentation_ns
+        offset = arrival_ns - stamp_ns
         self._newest = (arrival_ns, offset)
         if self._least is None or offset < self._offset(arrival_ns) - EARLY_NS:
             self._begin(arrival_ns, offset)

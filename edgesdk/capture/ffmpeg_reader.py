@@ -200,7 +200,8 @@ class FFmpegReader:
                 if packet.pts is None and first and self._stamp is None:
                     packet.pts = 0  # FFmpeg's time origin, which it leaves unset
                 if self._arrives and packet.pts is not None:
-                    self._clock.arrived(_nanoseconds(packet.pts, self._time_base) or 0, now)
+                    shown_ns = _nanoseconds(packet.pts, self._time_base) or 0
+                    self._clock.arrived(shown_ns, now, _nanoseconds(packet.dts, self._time_base))
                 if self._recorder is not None and packet.size:
                     self._recorder.place(packet, self._stream)
                 before = self._frames

@@ -134,6 +134,28 @@ def test_capture_times_are_near_the_truth_when_the_cameras_clock(clock: str, fps
     assert np.median(np.diff(taken)) == pytest.approx(1000 * MS / fps, rel=0.1)
 
 
+def test_b_frames_are_evenly_spaced_and_not_old_when_they_are_decoded() -> None:
+    # Each group is a P-frame, and the B-frames that are shown before it.
+    order, shown = [0], 0
+    for size in [4, 1, 1, 1, 3, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 2, 5] * 3:
+        order += [shown + size, *range(shown + 1, shown + size)]
+        shown += size
+    clock, ages = ArrivalClock(), []
+    for index, number in enumerate(order):
+        now = 10**15 + index * 100 * MS
+        clock.arrived(number * 100 * MS, now, (index - 1) * 100 * MS)
+        if index:  # the decoder holds one frame back
+            ages.append(now - clock.taken((index - 1) * 100 * MS, now))
+    assert set(ages[1:]) == {0}
+
+
+def test_a_decoder_delay_without_b_frames_does_not_move_capture_times() -> None:
+    clock = ArrivalClock()
+    for index in range(5):
+        clock.arrived(index * 500 * MS, 10**15 + index * 500 * MS, (index - 1) * 500 * MS)
+    assert clock.taken(1500 * MS, 10**15 + 2000 * MS) == 10**15 + 1500 * MS
+
+
 def test_pictures_that_a_link_held_back_keep_their_times() -> None:
     arrivals, taken = ArrivalClock(), []
     for index in range(100):
