@@ -18,6 +18,7 @@ from edgesdk.durations import format_time
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.archive import SECOND, Archive
 from edgesdk.history.clip_encoder import CLOCK, ClipEncoder
+from edgesdk.history.open_gop import preceding_gop
 from edgesdk.history.overlay import Overlay
 
 PLAYABLE = ("h264", "hevc", "av1", "vp9")
@@ -327,7 +328,11 @@ def _frames(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[A
         return
     context = video.streams.video[0].codec_context
     context.thread_type, context.thread_count = "AUTO", 2
-    for packet in (*_packets(video, segment, damaged), None):
+    packets = list(_packets(video, segment, damaged))
+    is_open = any(packet.pts < packets[0].pts for packet in packets)
+    if is_open and _microseconds(packets[0].pts, packets[0].time_base) > segment.first_us:
+        packets[:0] = preceding_gop(segment.path)
+    for packet in (*packets, None):
         try:
             frames = context.decode(packet)
         except av.error.FFmpegError:  # noqa: PERF203

@@ -20,25 +20,30 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
     """
     import av
 
+    from edgesdk.history.open_gop import preceding_gop
+
     path = camera / row["hour"].decode() / video_name(int(row["file_ms"]))
     av.logging.set_level(None)
     try:
         with av.open(str(path)) as video:
             stream = video.streams.video[0]
             # The file has no index: packets are read from its start, and decoded from the last key
-            # frame.
+            # frame that is shown before the wanted one.
             needed: list[Any] = []
             for packet in video.demux(stream):
-                if packet.is_keyframe:
+                shown_us = -1 if packet.pts is None else _microseconds(packet, stream)
+                if packet.is_keyframe and shown_us <= int(row["file_us"]):
                     needed.clear()
+                elif packet.is_keyframe and not needed:
+                    needed = preceding_gop(path)
                 needed.append(packet)
-                if packet.pts is not None and _microseconds(packet, stream) == int(row["file_us"]):
+                if shown_us == int(row["file_us"]):
                     break
             context = stream.codec_context
             frames = [f for packet in needed if packet.size for f in context.decode(packet)]
             frames += context.decode(None)
             for frame in frames:
-                if _microseconds(frame, stream) == int(row["file_us"]):
+                if frame.pts is not None and _microseconds(frame, stream) == int(row["file_us"]):
                     aspect = float(stream.sample_aspect_ratio or 1)
                     return _converted(frame, 1.0 if context.name == "mjpeg" else aspect)
     except (av.error.FFmpegError, IndexError, OSError) as error:

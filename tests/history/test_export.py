@@ -14,6 +14,7 @@ from edgesdk.capture.recorder import Recorder
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.archive import Archive
 from edgesdk.history.export import export_clip
+from edgesdk.history.pictures import pixels_of
 from edgesdk.history.spans import Span
 from edgesdk.web.past_clips import byte_range
 from tests.history.scenes import SIZE, box_at, record, store_tracks
@@ -54,29 +55,40 @@ def test_a_stream_copy_spans_segments_hours_and_gaps(tmp_path: Path, codec: str,
     assert times == [number / 10 for number in range(len(times))]
 
 
-def test_an_open_gop_that_arrives_early_follows_the_frames_before(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture(params=[0.0, 1.5], ids=["one GOP per file", "two GOPs per file"])
+def open_gops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: Any) -> Path:
+    """A history with 40 frames of rising brightness in open GOPs, whose key frames arrive early."""
     with av.open(str(tmp_path / "open.mp4"), "w") as video:
         params = "keyint=10:scenecut=0:bframes=3:b-adapt=0:open-gop=1:log-level=none:pools=none"
         stream = video.add_stream("libx265", 10, {"x265-params": params}, width=64, height=64)
-        for _ in range(40):
-            video.mux(stream.encode(av.VideoFrame.from_ndarray(np.zeros((64, 64, 3), np.uint8))))
+        for number in range(40):
+            pixels = np.full((64, 64, 3), 6 * number, np.uint8)
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(pixels)))
         video.mux(stream.encode())
-    clock = SimpleNamespace(time_ns=lambda: now_ns)
-    monkeypatch.setattr("edgesdk.capture.recorder.time", clock)
-    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)
+    monkeypatch.setattr("edgesdk.capture.recorder.time", SimpleNamespace(time_ns=lambda: now_ns))
+    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", request.param)
     recorder, now_ns = Recorder(tmp_path / "door"), START
     with av.open(str(tmp_path / "open.mp4")) as video:
-        for number, packet in enumerate(packet for packet in video.demux() if packet.size):
+        for packet in (packet for packet in video.demux() if packet.size):
             now_ns += 0 if packet.is_keyframe else 10**8
             recorder.place(packet, video.streams.video[0])
-            place = packet.opaque
+            place, number = packet.opaque, round(10 * packet.pts * packet.time_base)
             recorder.write(packet)
             recorder.note(place, number, 1, properties(recorder.taken_ns(place), number), 0)
     recorder.close()
-    export(tmp_path, 0, 10)
-    assert played(tmp_path / "clip.mp4")[1] == [number / 10 for number in range(40)]
+    return tmp_path
+
+
+@pytest.mark.parametrize("boxes", [False, True])
+def test_a_clip_of_open_gops_has_every_frame_once(open_gops: Path, boxes: bool) -> None:
+    export(open_gops, 0, 10, boxes=boxes)
+    assert played(open_gops / "clip.mp4")[1] == [number / 10 for number in range(40)]
+
+
+def test_every_frame_of_open_gops_can_be_shown(open_gops: Path) -> None:
+    rows = Archive(open_gops).pictures("door", START, START + HOUR)
+    greys = [pixels_of(open_gops / "door", row).mean() for row in rows]
+    assert greys == pytest.approx(range(0, 240, 6), abs=4)
 
 
 def test_changing_formats_and_mjpeg_are_encoded_exactly(tmp_path: Path) -> None:
