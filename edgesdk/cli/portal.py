@@ -145,20 +145,22 @@ def portal(
         )
         parts, url = stack.enter_context(running)
         print(f"the portal: {url}", flush=True)
-        secret = parts.accounts.invite_first()
-        if secret:
+        if secret := parts.accounts.invite_first():
             what = "sign in as admin" if demo else "choose the admin's password"
-            print(f"{what} (single-use link): {url}/login#{secret}", flush=True)
+            _print_link(what, secret, url, behind)
         if reset is not None:
             secret = parts.accounts.invite_named(reset)
-            print(
-                f"set a new password for {reset} (single-use link): {url}/login#{secret}",
-                flush=True,
-            )
+            _print_link(f"set a new password for {reset}", secret, url, behind)
         interrupts.asked.wait()
         going = sum(job["state"] == "running" for job in parts.jobs.listed(parts.cameras))
     if going and not demo:
         print(f"jobs still running: {going}; edgesdk portal {folder} reattaches to them")
+
+
+def _print_link(what: str, secret: str, url: str, behind: list[str] | None) -> None:
+    print(f"{what} (single-use link): {url}/login#{secret}", flush=True)
+    if behind:
+        print(f"  or through the proxy: https://{behind[0]}/login#{secret}", flush=True)
 
 
 def _cluster(bundle: Path, peers: list[str] | None) -> JobCluster:
