@@ -50,7 +50,8 @@ def past_routes(past: PastView) -> list[Route]:
     async def moment(request: Request) -> Response:
         """Returns each operator's stored output for the frame nearest to ``at`` (milliseconds since
         the Unix epoch), or status 404 if there is none. ``note`` says why the outputs cannot be
-        read. ``node=`` names a peer.
+        read. Track ids are those of a short replay; ``boxes`` has the stored ones. ``node=`` names
+        a peer.
         """
         found = await ask_node(past, request, "moment", **request.path_params)
         if found is None:
