@@ -9,7 +9,6 @@ conversion and a copy.
 from __future__ import annotations
 
 import ctypes
-import os
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -34,6 +33,7 @@ __all__ = [
     "FrameConverter",
     "Reader",
     "Silent",
+    "is_turned",
     "luma_row_bytes",
     "row_bytes",
     "write_nothing",
@@ -191,6 +191,15 @@ class FrameConverter:
             qp=qp if qp >= 0 else told_qp,
         )
 
+    def pixels(self, frame: VideoFrame, *, aspect: float = 1.0) -> NDArray[np.uint8]:
+        """Returns *frame* as a new BGR array, (height, width, 3), whose rows may be padded."""
+        picture = self.picture(frame, aspect=aspect)
+        stride = row_bytes(picture.width)
+        slot = np.empty(picture.height * stride + SPARE_BYTES, np.uint8)
+        picture.write(slot, stride)
+        rows = slot[: picture.height * stride].reshape(picture.height, stride)
+        return rows[:, : picture.width * 3].reshape(picture.height, picture.width, 3)
+
     def _write(
         self,
         frame: VideoFrame,
@@ -281,6 +290,11 @@ _QUARTERS = {
 }
 
 
+def is_turned(frame: VideoFrame) -> bool:
+    """Returns whether a player rotates or mirrors *frame*."""
+    return bool(_side_data(frame)[0])
+
+
 def _side_data(frame: VideoFrame) -> tuple[str, int]:
     """Returns the filters that make the frame upright, and its mean quantisation parameter.
 
@@ -337,9 +351,9 @@ class _Scaler:
     _Planes = ctypes.c_void_p * 4
     _Strides = ctypes.c_int * 4
 
-    def __init__(self, swscale: ctypes.CDLL, avutil: ctypes.CDLL) -> None:
+    def __init__(self, swscale: ctypes.CDLL) -> None:
         pointer, number = ctypes.c_void_p, ctypes.c_int
-        self._format = avutil.av_get_pix_fmt
+        self._format = swscale.av_get_pix_fmt
         self._format.argtypes, self._format.restype = [ctypes.c_char_p], number
         self._create = swscale.sws_getContext
         self._create.argtypes, self._create.restype = [*[number] * 7, *[pointer] * 3], pointer
@@ -359,13 +373,11 @@ class _Scaler:
     @staticmethod
     @lru_cache(maxsize=1)
     def load() -> _Scaler | None:
-        import av  # noqa: F401  (maps the libraries)
+        from av.video import reformatter
 
-        swscale, avutil = _mapped("libswscale"), _mapped("libavutil")
-        if swscale is None or avutil is None:
-            return None
         try:
-            return _Scaler(ctypes.CDLL(swscale), ctypes.CDLL(avutil))
+            # Symbols are sought in this module's dependencies. OpenCV loads another FFmpeg.
+            return _Scaler(ctypes.CDLL(reformatter.__file__))
         except (OSError, AttributeError):
             return None
 
@@ -416,16 +428,6 @@ class _Scaler:
         done = self._scale(context, source, strides, 0, rows, target, self._Strides(*steps))
         if done != to_height:
             raise CaptureError(f"converting a {frame.width}x{frame.height} frame failed ({done})")
-
-
-def _mapped(stem: str) -> str | None:
-    """Returns the path of the library that this process has mapped."""
-    with open("/proc/self/maps", encoding="utf-8", errors="replace") as maps:
-        for line in maps:
-            path = line.rsplit(None, 1)[-1]
-            if os.path.basename(path).startswith(stem):
-                return path
-    return None
 
 
 def _by_pyav(

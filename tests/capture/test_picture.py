@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from fractions import Fraction
 
 import av
@@ -183,3 +185,14 @@ def test_an_interlaced_picture_shows_one_moment() -> None:
     grey = pixels_of(FrameConverter().picture(frames[0]))[20:-20].mean(2)
     assert grey[:, 110:130].min() > 180
     assert grey[:, 170:190].max() < 40
+
+
+def test_the_converter_uses_pyavs_ffmpeg_although_opencv_loads_another() -> None:
+    # Only PyAV's is silenced: the other warns on stderr about the pixel format of every JPEG.
+    code = """import av, cv2
+from edgesdk.capture.picture import FrameConverter
+converter = FrameConverter()
+assert converter._scaler is not None
+converter.pixels(av.VideoFrame(64, 48, "yuvj420p"))"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
