@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import colorsys
+import weakref
 from collections.abc import Callable
 from fractions import Fraction
 from typing import Any
@@ -11,6 +12,7 @@ import av
 import cv2
 import numpy as np
 
+from edgesdk.capture.picture import FrameConverter, is_turned
 from edgesdk.errors import HistoryError
 from edgesdk.history.overlay import Overlay, OverlayBox, boxes_at
 
@@ -54,6 +56,8 @@ class ClipEncoder:
         context.pix_fmt, context.time_base = "yuv420p", CLOCK
         context.gop_size, context.thread_count = max(1, round(2 * rate)), 2
         self._scaler = av.video.reformatter.VideoReformatter()
+        self._converter = FrameConverter()
+        weakref.finalize(self, self._converter.close)  # also if the clip is aborted
 
     def begin(self, size: tuple[int, int], start_us: int, end_us: int) -> None:
         """Prepares for frames of the displayed *size*, captured in a period of UTC microseconds."""
@@ -67,6 +71,8 @@ class ClipEncoder:
     def add(self, frame: Any, tick: int, utc_us: int) -> None:
         """Encodes *frame*, which is shown at *tick* of :data:`CLOCK`."""
         boxes = boxes_at(self._overlay, utc_us / 1000)
+        if is_turned(frame):
+            frame = av.VideoFrame.from_ndarray(self._converter.pixels(frame).copy(), "bgr24")
         if self._overlay_of is not None or self._inner != self._size:
             pixels = self._scaler.reformat(frame, *self._inner, "bgr24").to_ndarray().copy()
             for box in boxes:

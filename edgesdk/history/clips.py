@@ -20,6 +20,7 @@ from edgesdk.history.archive import SECOND, Archive
 from edgesdk.history.clip_encoder import CLOCK, ClipEncoder
 from edgesdk.history.open_gop import preceding_gop
 from edgesdk.history.overlay import Overlay
+from edgesdk.history.pictures import displayed_size
 
 PLAYABLE = ("h264", "hevc", "av1", "vp9")
 """The codecs that ordinary players accept in MP4."""
@@ -32,7 +33,7 @@ class VideoSegment(NamedTuple):
     """Describes the part of a recorded file that a clip needs, from *first_us* up to *end_us*.
 
     Those are times in the file, whose time 0 is *origin_us* in UTC microseconds. *step_us* is its
-    usual frame interval, and *size* the displayed width and height.
+    usual frame interval, and *size* the width and height in the index.
     """
 
     path: Path
@@ -147,6 +148,7 @@ def write_clip(
         with av.open(str(file), "w", format="mp4", options=_MP4) as output:
             encoder = None
             if reason:
+                readable = _as_displayed(readable)
                 size = max((one.size for one in readable), key=lambda size: size[0] * size[1])
                 encoder = ClipEncoder(output, size, readable[0].step_us, overlay, preview=preview)
             for number, segment in enumerate(readable):
@@ -194,6 +196,13 @@ def clip_file(target: Path, *, overwrite: bool) -> Iterator[Path]:
     finally:
         with suppress(OSError):
             beside.unlink()
+
+
+def _as_displayed(segments: Sequence[VideoSegment]) -> list[VideoSegment]:
+    """Applies rotation and pixel aspect, which the index of an undecoded camera lacks."""
+    examples = {segment.size: segment.path for segment in reversed(segments)}
+    sizes = {size: displayed_size(path) or size for size, path in examples.items()}
+    return [segment._replace(size=sizes[segment.size]) for segment in segments]
 
 
 class _ClipClock:

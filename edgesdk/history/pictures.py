@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing, suppress
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.picture import SPARE_BYTES, FrameConverter, row_bytes
+from edgesdk.capture.picture import FrameConverter
 from edgesdk.capture.recorder import video_name
 from edgesdk.errors import CaptureError
 
@@ -44,8 +45,8 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
             frames += context.decode(None)
             for frame in frames:
                 if frame.pts is not None and _microseconds(frame, stream) == int(row["file_us"]):
-                    aspect = float(stream.sample_aspect_ratio or 1)
-                    return _converted(frame, 1.0 if context.name == "mjpeg" else aspect)
+                    with closing(FrameConverter()) as converter:
+                        return converter.pixels(frame, aspect=_pixel_aspect(stream))
     except (av.error.FFmpegError, IndexError, OSError) as error:
         raise CaptureError(f"{path}: {error}") from None
     raise CaptureError(f"{path}: the frame is missing")
@@ -61,19 +62,23 @@ def jpeg_of(camera: Path, row: np.void, quality: int = 85) -> bytes:
     return data.tobytes()
 
 
+def displayed_size(file: Path) -> tuple[int, int] | None:
+    """Returns the width and height at which a player shows *file*; None if it is unreadable."""
+    import av
+
+    with suppress(av.error.FFmpegError, IndexError, OSError), av.open(str(file)) as video:
+        stream = video.streams.video[0]
+        for frame in video.decode(stream):
+            picture = FrameConverter().picture(frame, aspect=_pixel_aspect(stream))
+            return picture.width, picture.height
+    return None
+
+
 def _microseconds(timed: Any, stream: Any) -> int:
     # PyAV 17 gives the last frames of a file no time base.
     return int(timed.pts * (timed.time_base or stream.time_base) * 1_000_000 + Fraction(1, 2))
 
 
-def _converted(frame: Any, aspect: float) -> NDArray[np.uint8]:
-    converter = FrameConverter()
-    try:
-        picture = converter.picture(frame, aspect=aspect, qp=-1)
-        stride = row_bytes(picture.width)
-        slot = np.empty(picture.height * stride + SPARE_BYTES, np.uint8)
-        picture.write(slot, stride)
-    finally:
-        converter.close()
-    pixels = slot[: picture.height * stride].reshape(picture.height, stride)
-    return pixels[:, : picture.width * 3].reshape(picture.height, picture.width, 3)
+def _pixel_aspect(stream: Any) -> float:
+    # The pixel density in a JPEG header is meant for printing.
+    return 1.0 if stream.codec_context.name == "mjpeg" else float(stream.sample_aspect_ratio or 1)

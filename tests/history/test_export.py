@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -98,6 +99,26 @@ def test_changing_formats_and_mjpeg_are_encoded_exactly(tmp_path: Path) -> None:
     assert "re-encoded because the camera's resolution" in export(tmp_path, 0.5, 2.5)[0]
     assert played(tmp_path / "clip.mp4") == ("avc1", [n / 10 for n in range(20)], [*range(5, 25)])
     assert "do not support mjpeg" in export(tmp_path, 2, 3, overwrite=True)[0]
+
+
+@pytest.mark.parametrize(
+    ("matrix", "size"),
+    [((0, 1, -1, 0), SIZE[::-1]), ((-1, 0, 0, -1), SIZE)],
+    ids=["on its side", "upside down"],
+)
+def test_an_encoded_clip_is_upright(tmp_path: Path, matrix: Any, size: Any) -> None:
+    file = record(tmp_path / "door", START, 1)
+    data, (a, b, c, d) = bytearray(file.read_bytes()), (value << 16 for value in matrix)
+    at = data.index(b"tkhd")
+    at += 56 if data[at + 4] else 44  # by the box's version
+    data[at : at + 36] = struct.pack(">9i", a, b, 0, c, d, 0, 0, 0, 1 << 30)
+    file.write_bytes(data)
+    export(tmp_path, 0, 1, boxes=True)
+    expected = pixels_of(tmp_path / "door", Archive(tmp_path).pictures("door", 0, 1 << 62)[0])
+    with av.open(str(tmp_path / "clip.mp4")) as video:
+        shown = next(video.decode(video=0)).to_ndarray(format="bgr24")
+    assert shown.shape[1::-1] == size
+    assert np.abs(shown.astype(int) - expected).mean() < 3
 
 
 def test_boxes_follow_the_object_between_analysed_frames(tmp_path: Path) -> None:
