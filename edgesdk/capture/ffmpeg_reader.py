@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -14,7 +15,7 @@ from edgesdk.capture.decoder import SOFTWARE, VideoDecoder, interfaces_here
 from edgesdk.capture.ffmpeg_open import capture_error, listening, open_container
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.picture import DecodedPicture, FrameConverter, write_nothing
-from edgesdk.capture.recorder import Recorder
+from edgesdk.capture.recorder import FramePlace, Recorder
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
 
@@ -473,7 +474,9 @@ def _copy(packet: Packet[Any]) -> Packet[Any]:
 
     copy: Packet[Any] = av.Packet(packet.size)
     copy.update(bytes(packet))
-    copy.pts, copy.dts, copy.opaque = packet.pts, packet.dts, packet.opaque
+    copy.pts, copy.dts = packet.pts, packet.dts
+    # PyAV 17 registers the object by identity, and forgets it when either packet is freed.
+    copy.opaque = replace(cast("FramePlace", packet.opaque))
     copy.is_keyframe, copy.is_corrupt = packet.is_keyframe, packet.is_corrupt
     return copy
 
