@@ -148,14 +148,14 @@ def test_an_rknn_file_runs_on_each_core_of_its_chip_alone(boards: Path, tmp_path
     inputs = samples(session.describe().inputs, 1)[0]
     assert session.infer(inputs)["0"].shape == (1, 10)
     boards.write_text("error")
-    with pytest.raises(InferFailed, match="its log: E Catch exception when running"):
+    with pytest.raises(InferFailed, match=r"its log: .*E Catch exception when running"):
         session.infer(inputs)
     boards.write_text("abort")
     with pytest.raises(WorkerCrashed, match="npu:2 was terminated by SIGABRT"):
         session.infer(inputs)
     session.unload()
     boards.write_text("no driver")
-    with pytest.raises(DeviceUnavailable, match=r"log: E Catch .* RKNN_ERR_DEVICE_UNAVAILABLE"):
+    with pytest.raises(DeviceUnavailable, match=r"log: .*E Catch .* RKNN_ERR_DEVICE_UNAVAILABLE"):
         open_session(backend, ModelFile.of(paths["rk3588"], **IMAGE))
     boards.unlink()
     with pytest.raises(ModelUnsupported, match="is converted for RK3566, and this is a rk3588"):
