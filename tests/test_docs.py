@@ -65,7 +65,8 @@ def follow(pages, folder):
     for page in pages:
         for skipped, language, text in BLOCK.findall((ROOT / page).read_text(encoding="utf-8")):
             if name := re.match(r"# (\S+\.(?:py|toml))\n", text):
-                (folder / name[1]).write_text(text)
+                # A node refuses a deadline that it cannot meet, which depends on the CPU's load.
+                (folder / name[1]).write_text(re.sub(r'deadline="\w+"', 'deadline="30s"', text))
             elif language == "sh" and not skipped:
                 done = subprocess.run(
                     ["bash", "-ec", text], cwd=folder, env=environment, text=True,

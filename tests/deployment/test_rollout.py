@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,7 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.config import Config, parse_config
 from edgesdk.deployment import DeploymentReport
-from edgesdk.deployment.documents import ApplicationsReport
-from edgesdk.errors import ConfigError, UsageError
+from edgesdk.errors import ConfigError, PeerError, UsageError
 from edgesdk.listen import free_port
 from tests.waiting import wait_for
 
@@ -64,25 +64,22 @@ class Site:
         self.nodes[name] = edgesdk.start_node(self.config(name, **options), buffer_results=False)
 
     def connect(self) -> ClusterNodes:
+        """Tries until it finds all running nodes: on a busy machine, one may answer too late."""
         peers = [f"127.0.0.1:{self.ports[name]}" for name in self.nodes]
-        return deployment.connect(self.authority.operator_bundle, peers)
+
+        def attempt() -> ClusterNodes | None:
+            with suppress(PeerError):
+                found = deployment.connect(self.authority.operator_bundle, peers)
+                return None if found.absent.keys() & self.nodes.keys() else found
+            return None
+
+        return wait_for(attempt, "an answer from every running node")
 
     def deploy(self, number: str, **options: Any) -> DeploymentReport:
         """Deploys a version that differs from the others only in a neighbouring module."""
         source = self.folder / "source"
         (source / "lib" / "helper.py").write_text(f"def number(width):\n    return {number}\n")
         return deployment.deploy(self.connect(), f"{source}/people.py:people", watch=2, **options)
-
-    def complete_list(self) -> ApplicationsReport:
-        """Asks again until all nodes answer: on a busy machine, one may miss the time limit."""
-        reports = []
-
-        def is_complete() -> bool:
-            reports.append(deployment.list_applications(self.connect()))
-            return not reports[-1].missing
-
-        wait_for(is_complete, "an answer from every node")
-        return reports[-1]
 
     def wait_for_output(self, name: str, number: int, camera: str = "door") -> None:
         def has_it() -> bool:
@@ -119,7 +116,7 @@ def test_the_life_of_a_deployment_with_a_node_that_is_often_offline(site: Site) 
     site.start("c")
     for name, number in ("a", 2), ("b", 1), ("c", 1):
         site.wait_for_output(name, number)
-    listed = site.complete_list()
+    listed = deployment.list_applications(site.connect())
     assert [row.version for row in listed.applications[:2]] == [stopped.version, first.version]
     assert "--rollback people" in listed.notes["people"]
 
