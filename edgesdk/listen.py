@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import os
 import re
 import secrets
 import socket
+from collections import deque
 from pathlib import Path
 
 from edgesdk.errors import UsageError
@@ -26,6 +28,8 @@ MEMBER_LISTEN_FORM = (
 )
 
 _FORM = re.compile(r"(?:\[(?P<v6>[^\]\s]+)\]|(?P<host>[^\s:/\[\]]*)):(?P<port>\d{1,5})")
+_MOST_RESERVED = 128
+_reserved: deque[int] = deque()  # file descriptors
 
 
 def parse_listen(text: str) -> tuple[str, int]:
@@ -72,7 +76,8 @@ def free_port(count: int = 1) -> int:
     """Returns the first of *count* free ports in a row, for a process that will listen on
     127.0.0.1.
 
-    It avoids the ephemeral range, where an outgoing connection could take the port first.
+    It avoids the ephemeral range, where an outgoing connection could take the port first. This
+    process's last 128 ports are reserved: no call returns them again, also in another process.
     """
     end = 0
     with contextlib.suppress(OSError, ValueError):
@@ -83,7 +88,18 @@ def free_port(count: int = 1) -> int:
         with contextlib.ExitStack() as held, contextlib.suppress(OSError):
             for port in range(first, first + count):
                 held.enter_context(socket.create_server(("127.0.0.1", port)))
+                _reserve(port)
             return first
+
+
+def _reserve(port: int) -> None:
+    """Marks *port* with an abstract socket name, which like a port belongs to the network namespace
+    and is freed with its process. Raises OSError if it is marked already."""
+    with socket.socket(socket.AF_UNIX) as mark:
+        mark.bind(f"\0edgesdk-port-{port}")
+        _reserved.append(mark.detach())
+    if len(_reserved) > _MOST_RESERVED:
+        os.close(_reserved.popleft())
 
 
 def _taken_apart(text: str, form: str) -> tuple[str, int]:
