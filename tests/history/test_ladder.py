@@ -109,6 +109,7 @@ def test_where_few_pictures_show_too_little_a_missing_ladder_is_still_looked_for
     assert LadderSearch(look, "yard", nothing_is_seen, machine, 600).is_done()
 
 
+@pytest.mark.slow
 def test_a_camera_is_measured_by_command_and_a_node_learns_the_next_one_from_it_by_itself(
     cards: Cards, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ def nodes(tmp_path: Path) -> Iterator[LocalProcesses]:
         found.close()
 
 
+@pytest.mark.slow
 def test_a_job_on_rented_machines_outlives_its_manager_and_leaves_none_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,6 +51,7 @@ def profile(folder: Any, *words: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
+@pytest.mark.slow
 def test_a_stand_in_is_profiled_with_its_stated_times_and_says_what_it_is(
     tmp_path: Any, cards: Any
 ) -> None:

@@ -1,5 +1,7 @@
 """What the manager does about streams that fall short, and what goes with those that move."""
 
+import pytest
+
 from edgesdk.provision.local import LocalProcesses
 from tests.provision.site import managed, results, step_until
 from tests.waiting import wait_for
@@ -51,6 +53,7 @@ capacity = { cpu = 0.5, memory = 4 }
 """
 
 
+@pytest.mark.slow
 def test_what_a_machine_cannot_do_moves_with_its_state_and_a_slow_camera_moves_nothing(tmp_path):
     (tmp_path / "apps.py").write_text(APPLICATION)
     (tmp_path / "fleet.toml").write_text(FLEET)
@@ -84,6 +87,7 @@ def _apart(where):
     return where["busy/a"] != where["busy/b"]
 
 
+@pytest.mark.slow
 def test_an_application_that_crashes_is_reported_and_stays_where_it_is(tmp_path):
     crashing = "import os\n" + APPLICATION.replace("end = time.thread_time() + 0.05", "os._exit(1)")
     (tmp_path / "apps.py").write_text(crashing)
