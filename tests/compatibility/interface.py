@@ -1,6 +1,7 @@
 """Describes the public interface of the installed edgesdk, and compares two descriptions.
 
-To pin a release, run this with the Python of an installation of it, outside the checkout::
+To pin a release, install it with the ``test`` extra and run this with its Python, outside the
+checkout::
 
     VENV/bin/python tests/compatibility/interface.py [PART...] > interfaces/RELEASE.json
 
@@ -30,23 +31,33 @@ Facts = dict[str, Any]
 
 MODULES = (
     "edgesdk",
+    "edgesdk.assembly",
     "edgesdk.camera",
     "edgesdk.capture",
     "edgesdk.config",
+    "edgesdk.core.images",
     "edgesdk.core.results",
     "edgesdk.core.ring",
     "edgesdk.core.sched",
+    "edgesdk.deployment",
     "edgesdk.errors",
     "edgesdk.inference",
     "edgesdk.inference.adapter",
     "edgesdk.inference.model_file",
+    "edgesdk.inference.selftest",
     "edgesdk.inference.session",
     "edgesdk.models",
     "edgesdk.planner",
     "edgesdk.programs",
     "edgesdk.runtime",
+    "edgesdk.sim.fleet_day_policies",
+    "edgesdk.sim.trace",
     "edgesdk.sinks",
     "edgesdk.sinks.base",
+    "edgesdk.sinks.callback",
+    "edgesdk.sinks.jsonl",
+    "edgesdk.sinks.mqtt",
+    "edgesdk.sinks.webhook",
     "edgesdk.testing.conformance",
     "edgesdk.testing.devices",
     "edgesdk.values",
@@ -63,8 +74,10 @@ def python(pinned: Iterable[str] = ()) -> Facts:
     for path in MODULES:
         try:
             module = importlib.import_module(path)
-        except ModuleNotFoundError:
-            continue
+        except ModuleNotFoundError as error:
+            if f"{path}.".startswith(f"{error.name}."):  # this release does not have the module
+                continue
+            raise  # a dependency is missing, and the description would be incomplete
         aliases = {re.split(r"[. ]", name)[0] for home, _, name in asked if home == path}
         for name in {*_exports(module), *aliases}:
             if hasattr(module, name):

@@ -5,12 +5,15 @@ CONTRIBUTING.md says how.
 """
 
 import json
+import re
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.compatibility.interface import _signature, breaks, describe
+from tests.compatibility.interface import MODULES, _signature, breaks, describe
 
+ROOT = Path(__file__).parents[2]
 RELEASES = {
     file.stem: json.loads(file.read_text())
     for file in sorted(Path(__file__).with_name("interfaces").glob("*.json"))
@@ -43,6 +46,40 @@ def test_released_interface_holds(
     released = RELEASES[release][part]
     assert released
     assert breaks(released, describe(part, released)) == []
+
+
+def documented_modules(text: str) -> set[str]:
+    """Returns the module of each dotted name and each import of edgesdk in *text*."""
+    names = re.findall(r"\bedgesdk(?:\.\w+)+", text)
+    for package, imported in re.findall(r"from (edgesdk[\w.]*) import (\([^)]*|.*)", text):
+        names += [f"{package}.{name}" for name in re.findall(r"\w+", imported)]
+    modules = set()
+    for name in names:
+        path = Path(*name.split("."))
+        while not ((ROOT / path).with_suffix(".py").exists() or (ROOT / path).is_dir()):
+            path = path.parent
+        modules.add(".".join(path.parts))
+    return modules
+
+
+def test_documented_modules_are_found_in_references_prose_and_imports() -> None:
+    text = "::: edgesdk.sinks\n`edgesdk.core.ring.Ring`\nfrom edgesdk import Camera, deployment"
+    expected = {"edgesdk", "edgesdk.sinks", "edgesdk.core.ring", "edgesdk.deployment"}
+    assert documented_modules(text) == expected
+
+
+def test_every_documented_module_is_pinned() -> None:
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    documented = documented_modules("\n".join(page.read_text("utf-8") for page in pages))
+    # docs/upgrade.md names these two only to say where the deprecated imports are listed.
+    assert documented - {"edgesdk.cli", "edgesdk.deprecated"} - set(MODULES) == set()
+
+
+def test_a_missing_dependency_does_not_hide_a_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "edgesdk.testing.conformance", raising=False)
+    monkeypatch.setitem(sys.modules, "pytest", None)
+    with pytest.raises(ModuleNotFoundError, match="pytest"):
+        describe("python")
 
 
 @pytest.mark.parametrize(
