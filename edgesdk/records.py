@@ -279,8 +279,9 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
 class DemoHalf(msgspec.Struct, frozen=True, kw_only=True):
     """Counts the passed frames of all cameras in one half of a demo, with or without the cluster.
 
-    *elsewhere* counts the ok and late frames that a peer processed. *goodput* is ok / passed, and
-    *by_camera* is the goodput of each camera.
+    *elsewhere* counts the ok and late frames that a peer processed. *goodput* is ok / passed.
+    *by_camera* is the goodput of each camera, and *passed_by_camera* its number of frames, which
+    is the same in both halves unless the demo is interrupted.
     """
 
     passed: Count = 0
@@ -291,6 +292,7 @@ class DemoHalf(msgspec.Struct, frozen=True, kw_only=True):
     elsewhere: Count = 0
     goodput: float | None = None
     by_camera: dict[str, float | None] = {}
+    passed_by_camera: dict[str, Count] = {}
 
 
 class DemoNode(msgspec.Struct, frozen=True, kw_only=True):

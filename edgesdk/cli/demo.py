@@ -20,7 +20,7 @@ from edgesdk.cli.options import Json, WebAddress, duration_option
 from edgesdk.cluster.status import SilentMember
 from edgesdk.demo.cluster import Collector, DemoCluster
 from edgesdk.demo.report import draw_crowds, fresh_results, summarise_demo
-from edgesdk.demo.start import begin_scenes, start_demo
+from edgesdk.demo.start import start_demo
 from edgesdk.records import (
     DemoHalf,
     DemoSummary,
@@ -29,6 +29,7 @@ from edgesdk.records import (
 
 _REFRESH_S = 0.25
 _BUSY_MS = 100.0
+_OVERTIME_S = 30.0  # bounds the wait for the last results of a half, in case a node is frozen
 _HALVES = (
     "with the cluster: an overloaded node offloads frames to its peers",
     "without the cluster: each node processes only its own frames",
@@ -77,7 +78,7 @@ def demo(
     cache = cache_directory(run_settings(web=web).node)
     with tempfile.TemporaryDirectory(prefix="edgesdk-demo-", ignore_cleanup_errors=True) as folder:
         cluster = DemoCluster(Path(folder), real=real, cache=cache, web=web)
-        collector = Collector(cluster.agents, results)
+        collector = Collector(cluster.agents, results, duration / 2)
         try:
             with progress_display(quiet=as_json) as tell:
                 ready = in_background(
@@ -100,8 +101,7 @@ def demo(
 
 
 def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, quiet: bool) -> None:
-    """Plays the scenes with the cluster, then without, until a signal ends it."""
-    begin_scenes(cluster, interrupts.asked)
+    """Plays the scenes with the cluster, then again without, unless a signal ends it."""
     with ExitStack() as stack:
         live: Live | None = None
         if not quiet and console.is_terminal:
@@ -109,14 +109,15 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
                 Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False)
             )
         for half, words in enumerate(_HALVES):
-            if half == 1:
-                cluster.separate()
             if not quiet:
                 console.print(f"{words}, for {half_s:.0f} s", style="bold")
-            collector.begin(time.time_ns())
+            collector.begin(time.monotonic_ns())
+            cluster.play(offloads=half == 0)
             began = time.monotonic()
-            while (left := began + half_s - time.monotonic()) > 0:
-                if interrupts.asked.wait(min(_REFRESH_S, left)):
+            while (elapsed := time.monotonic() - began) < half_s + _OVERTIME_S and any(
+                agent.video and collector.is_playing(agent.scene.name) for agent in cluster.agents
+            ):
+                if interrupts.asked.wait(_REFRESH_S):
                     return
                 cluster.poll()
                 collector.poll()
@@ -127,8 +128,9 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
                         )
                         console.print(told, style="bold red")
                 if live is not None:
-                    screen = _screen(cluster, collector.half(half), half, half_s - left, half_s)
+                    screen = _screen(cluster, collector.half(half), half, elapsed, half_s)
                     live.update(screen, refresh=True)
+            collector.end()
             if not quiet:
                 console.print(Text.assemble("  in time: ", _goodput_text(collector.half(half))))
 
@@ -169,20 +171,27 @@ def _goodput_text(half: DemoHalf) -> Text:
 def demo_lines(summary: DemoSummary) -> list[str]:
     """Formats the demo's results as lines of text."""
 
-    def row(name: str, *shares: float | None) -> str:
-        return f"{name:<16}" + "".join(f"{'-' if s is None else f'{s:.1%}':>18}" for s in shares)
+    def row(name: str, *cells: tuple[float | None, int]) -> str:
+        texts = ("-" if share is None else f"{share:.1%} of {frames:>3}" for share, frames in cells)
+        return f"{name:<16}" + "".join(f"{text:>18}" for text in texts)
 
-    together, alone = summary.with_cluster, summary.without_cluster
+    halves = together, alone = summary.with_cluster, summary.without_cluster
     lines = [f"{'frames in time':<16}{'with the cluster':>18}{'each node alone':>18}"]
-    lines += [row(n, together.by_camera.get(n), alone.by_camera.get(n)) for n in summary.nodes]
+    lines += [
+        row(name, *((h.by_camera.get(name), h.passed_by_camera.get(name, 0)) for h in halves))
+        for name in summary.nodes
+    ]
     known = "every one is accounted for" if summary.accounted else "SOME ARE MISSING"
     lines += [
-        row("all", together.goodput, alone.goodput),
-        f"{together.passed + alone.passed} frames showed motion, and {known}; with the cluster, "
+        row("all", *((half.goodput, half.passed) for half in halves)),
+        f"{together.passed + alone.passed} frames were played, and {known}; with the cluster, "
         f"{together.elsewhere} of {together.passed} were offloaded to a peer",
     ]
     for name, node in summary.nodes.items():
-        lines += [f"{name} was {death}, and started again" for death in node.deaths]
+        lines += [
+            f"{name} was {death}, and started again; the rest of its video counts as dropped"
+            for death in node.deaths
+        ]
     if summary.accelerators == "emulated":
         lines.append("emulated accelerators: real results, padded to a stated service time")
     if summary.overshoot_ms is not None and summary.overshoot_ms > _BUSY_MS:

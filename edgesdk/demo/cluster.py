@@ -45,14 +45,19 @@ _AGAIN_S = 3.0  # delay before a crashed node restarts, long enough to be visibl
 class DemoAgent:
     """One node of the demo.
 
-    Its folder contains ``node.toml``, ``scene.mp4``, ``still.mp4`` (played while the nodes start),
+    Its folder contains ``node.toml``, ``scene.mp4``, ``still.mp4`` (one frame, to warm up),
     ``results.jsonl``, ``summary.json`` and ``agent.log``.
+
+    video: the file that its camera plays, or None for no camera.
+    needs_reload: whether the node has yet to confirm its latest configuration.
     """
 
     scene: Scene
     folder: Path
     port: int
     process: NodeProcess
+    video: str | None = "still.mp4"
+    needs_reload: bool = False
     running: bool = False
     died_at: float = 0.0
     deaths: list[str] = field(default_factory=list)
@@ -78,7 +83,7 @@ class DemoCluster:
         self.agents: list[DemoAgent] = []
         self.newest: dict[str, MemberStatus] = {}
         self.reachable: set[str] = set()
-        self._video, self._offloads = "still", True
+        self._offloads = True
         authority = Authority.create(folder / "operator", "demo")
         self._operator = Credentials.load(authority.operator_bundle)
         first = free_port(len(SCENES))
@@ -96,7 +101,8 @@ class DemoCluster:
         return request(self._operator, address, verb, body, timeout=_ASK_S)
 
     def poll(self) -> None:
-        """Updates :attr:`newest` and :attr:`reachable` from all nodes."""
+        """Retries unconfirmed reloads, and updates :attr:`newest` and :attr:`reachable`."""
+        self._reload()
         self.reachable = set()
         with suppress(EdgeError):  # no node responds
             members = {member.node: member for member in self._status.collect().members}
@@ -117,31 +123,31 @@ class DemoCluster:
                     self._start(agent)
             elif (code := agent.process.exit_code) is not None:
                 agent.running, agent.died_at = False, time.monotonic()
+                agent.video = None  # it would replay frames that this half has already counted
                 how = signal.Signals(-code).name if code < 0 else ""
                 agent.deaths.append(f"killed by {how}" if how else f"ended with code {code}")
                 died.append(agent)
         return died
 
-    def play(self) -> None:
-        """Plays all scenes from the beginning, in a loop."""
-        self._video = "scene"
-        self._reload()
-
-    def separate(self) -> None:
-        """Disables offloading without restarting cameras or models."""
-        self._offloads = False
+    def play(self, *, offloads: bool) -> None:
+        """Plays every scene once from its first frame, without restarting nodes or models."""
+        self._offloads = offloads
+        for agent in self.agents:
+            # A reload reopens a camera only if its source has changed.
+            agent.video = "with-cluster.mp4" if offloads else "without-cluster.mp4"
+            (agent.folder / agent.video).symlink_to("scene.mp4")
+            self._write_config(agent)
+            agent.needs_reload = True
         self._reload()
 
     def _reload(self) -> None:
-        """Makes all agents reload their files; returns when they have, or after a timeout."""
-
         def reload(agent: DemoAgent) -> None:
-            self._write_config(agent)
-            with suppress(EdgeError):  # it is frozen, or has just been killed
+            with suppress(EdgeError):  # it is slow, starting, or has just been killed
                 self._ask(("127.0.0.1", agent.port), "reload", None)
+                agent.needs_reload = False
 
         with ThreadPoolExecutor(len(self.agents)) as pool:
-            list(pool.map(reload, self.agents))
+            list(pool.map(reload, (agent for agent in self.agents if agent.needs_reload)))
 
     def stop(self) -> None:
         """Terminates all agents, and kills those that do not exit in time."""
@@ -160,15 +166,19 @@ class DemoCluster:
         name, service = agent.scene.name, f"{agent.scene.service_ms}ms"
         model = EmulatedModel(base=Duration(parse_duration(service)))
         web = self._web if agent is self.agents[0] else None
-        uri = f"file:{agent.folder / self._video}.mp4?loop=1"
+        cameras, apps = {}, {}
+        if agent.video is not None:
+            uri = f"file:{agent.folder / agent.video}"
+            cameras[name] = CameraConfig(uri=uri, frames="cluster" if self._offloads else "node")
+            apps["people"] = ApplicationConfig(app="edgesdk.demo.scenes:people", cameras=(name,))
         config = Config(
             node=NodeConfig(
                 name=name, state="state", threads=THREADS, cache=str(self.cache.absolute())
             ),
             web=WebConfig(listen=None if web is None else ListenAddress(web)),
             cluster=ClusterConfig(bundle="node.bundle", listen=f"127.0.0.1:{agent.port}"),
-            cameras={name: CameraConfig(uri=uri, frames="cluster" if self._offloads else "node")},
-            apps={"people": ApplicationConfig(app="edgesdk.demo.scenes:people", cameras=(name,))},
+            cameras=cameras,
+            apps=apps,
             emulated=None
             if self.real
             else EmulatedConfig(name=service, models={self.model: model}),
@@ -180,26 +190,40 @@ class Collector:
     """Appends the result files of *agents* to *target*, in whole lines.
 
     A frame counts for the half of the demo in which it was captured. Frames from before the first
-    half are not counted.
+    half are not counted. *half_s* is the length of the scenes.
 
     crowds: the record with the most people, by camera.
     twice: the number of duplicate results.
     """
 
-    def __init__(self, agents: Sequence[DemoAgent], target: Path) -> None:
+    def __init__(self, agents: Sequence[DemoAgent], target: Path, half_s: float) -> None:
         self.crowds: dict[str, ResultRecord] = {}
         self.twice = 0
         self._begun: list[int] = []
         # By half and camera: frames by state, and those that another node computed.
         self._counts: list[dict[str, Counter[str]]] = [{}, {}]
+        self._offered = {a.scene.name: len(a.scene.offered_frames(half_s)) for a in agents}
+        self._playing: set[str] = set()
         self._offsets = {agent.folder / "results.jsonl": 0 for agent in agents}
         self._seen: set[tuple[str, int, int]] = set()
         self._decoder = msgspec.json.Decoder(ResultRecord)
         self._target = target
 
-    def begin(self, utc_ns: int) -> None:
-        """Starts the next half: frames captured from *utc_ns* on belong to it."""
-        self._begun.append(utc_ns)
+    def begin(self, mono_ns: int) -> None:
+        """Starts the next half: frames captured from *mono_ns* on belong to it."""
+        self._begun.append(mono_ns)
+        self._playing = set(self._offered)
+
+    def is_playing(self, camera: str) -> bool:
+        """Returns whether the result of *camera*'s last frame in this half is still to come."""
+        return camera in self._playing
+
+    def end(self) -> None:
+        """Ends the half. Frames without a record, such as those of a killed node, are dropped."""
+        self._playing = set()
+        for camera, offered in self._offered.items():
+            counts = self._counts[len(self._begun) - 1].setdefault(camera, Counter())
+            counts["dropped"] += offered - _passed(counts)
 
     def poll(self) -> None:
         """Copies and counts new results. Raises SinkError if they cannot be written."""
@@ -230,10 +254,12 @@ class Collector:
             self.twice += 1
             return
         self._seen.add(key)
-        half = sum(began <= record.captured.utc_ns for began in self._begun) - 1
-        if half < 0:
+        # Results are in frame order. One that arrives after its half has ended counts as dropped.
+        if not self.is_playing(record.camera) or record.captured.mono_ns < self._begun[-1]:
             return
-        counts = self._counts[half].setdefault(record.camera, Counter())
+        if record.sequence == self._offered[record.camera]:
+            self._playing.remove(record.camera)
+        counts = self._counts[len(self._begun) - 1].setdefault(record.camera, Counter())
         counts[record.state] += 1
         if record.outputs is not None:
             counts["elsewhere"] += node_of(record) != record.camera
@@ -255,6 +281,7 @@ class Collector:
             elsewhere=total["elsewhere"],
             goodput=_goodput(total),
             by_camera={name: _goodput(counts) for name, counts in self._counts[number].items()},
+            passed_by_camera={name: _passed(c) for name, c in self._counts[number].items()},
         )
 
 

@@ -1,7 +1,8 @@
 """The demo's four cameras: real videos, cut so that each has motion at a planned time.
 
-A scene alternates between a looped clip and a still frame, which the motion gate skips. The frames
-are real, but the load is predictable.
+A scene's video has 5 FPS during motion and one frame every 2 s otherwise, like the output of a
+motion gate. The frames are selected in advance because a gate's decisions depend on capture times,
+which shift on a busy machine. Every replay of the video is therefore the same work.
 """
 
 from __future__ import annotations
@@ -28,9 +29,8 @@ MODEL_VARIABLE = "EDGESDK_DEMO_MODEL"
 @edge.app(deadline="2s")
 def people(camera: edge.Camera) -> dict[str, object]:
     """Counts the people in view, and those seen so far."""
-    moving = camera.sample(fps=5).gate(threshold=0.004)
-    found = moving.detect(os.environ.get(MODEL_VARIABLE, MODEL), classes=["person"], score=0.5)
-    tracks = found.track(high=0.5, start=0.6)
+    model = os.environ.get(MODEL_VARIABLE, MODEL)
+    tracks = camera.detect(model, classes=["person"], score=0.5).track(high=0.5, start=0.6)
     return {"tracks": tracks, "people": tracks.count()}
 
 
@@ -38,7 +38,9 @@ FPS = 10
 SPIKE = (0.35, 0.75)
 """Start and end of the street's load spike, as fractions of the scene."""
 
-_GLIMPSE = 0.3  # seconds of each burst of motion on a quiet camera
+_GLIMPSE = 0.7  # seconds of each burst of motion on a quiet camera
+_MOVING_STEP = FPS // 5
+_STILL_STEP = FPS * 2  # capture removes a longer gap as a timestamp jump
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,14 @@ class Scene:
             return True
         return self.every == 0 or at % self.every < _GLIMPSE
 
+    def offered_frames(self, length: float) -> list[int]:
+        """Returns the indices, at :data:`FPS`, of the frames that the camera delivers."""
+        return [
+            index
+            for index in range(max(1, round(length * FPS)))
+            if index % (_MOVING_STEP if self.moves(index / FPS, length) else _STILL_STEP) == 0
+        ]
+
     def in_spike(self, at: float, length: float) -> bool:
         return self.spike and SPIKE[0] <= at / length < SPIKE[1]
 
@@ -77,17 +87,26 @@ SCENES = (
 )
 
 
-def film(scene: Scene, source: Path, target: Path, seconds: float, *, still: bool = False) -> int:
+def film(
+    scene: Scene,
+    source: Path,
+    target: Path,
+    seconds: float,
+    *,
+    still: bool = False,
+    sparse: bool = False,
+) -> int:
     """Writes *seconds* of *scene* to *target* as H.264 and returns the number of frames.
 
-    still: repeat the first frame. Raises CaptureError if *source* cannot be read or *target* cannot
-    be written.
+    still: repeat the first frame. sparse: write only :meth:`Scene.offered_frames`. Raises
+    CaptureError if *source* cannot be read or *target* cannot be written.
     """
     import av
 
     from edgesdk.errors import CaptureError
 
     wanted = max(1, round(seconds * FPS))
+    numbers = scene.offered_frames(seconds) if sparse else range(wanted)
     try:
         pictures = list(islice(_shot(source, scene), 1 if still else None))
         with av.open(str(target), "w") as container:
@@ -97,22 +116,23 @@ def film(scene: Scene, source: Path, target: Path, seconds: float, *, still: boo
             # Frequent key frames start decoding quickly, and still frames compress to almost
             # nothing.
             stream.options = {"preset": "ultrafast", "crf": "20", "g": str(FPS), "bf": "0"}
-            for index in _indices(scene, wanted, len(pictures), seconds):
-                frame = av.VideoFrame.from_ndarray(pictures[index], format="bgr24")
+            indices = _indices(scene, wanted, len(pictures), seconds)
+            for number in numbers:
+                frame = av.VideoFrame.from_ndarray(pictures[indices[number]], format="bgr24")
+                frame.pts = number
                 container.mux(stream.encode(frame))
             container.mux(stream.encode())
     except (av.FFmpegError, OSError) as error:
         raise CaptureError(f"cannot create the demo video {scene.name}: {error}") from None
-    return wanted
+    return len(numbers)
 
 
 def picture_of(video: Path, index: int) -> NDArray[np.uint8]:
-    """Reads frame *index* of the looped *video* as BGR ``[h, w, 3]``."""
+    """Reads frame *index* of *video* as BGR ``[h, w, 3]``."""
     import av
 
     picture = None
     with av.open(str(video)) as container:
-        index %= container.streams.video[0].frames
         for number, frame in enumerate(container.decode(video=0)):
             picture = frame.to_ndarray(format="bgr24")
             if number == index:

@@ -1,23 +1,21 @@
-"""Prepares the demo's models and videos, and starts its nodes and scenes."""
+"""Prepares the demo's models and videos, and starts its nodes."""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
 from edgesdk.demo.cluster import THREADS, DemoCluster
-from edgesdk.demo.scenes import MODEL, SCENES, film
+from edgesdk.demo.scenes import FPS, MODEL, SCENES, film
 from edgesdk.errors import Cancelled, EdgeError
 
 log = logging.getLogger(__name__)
 
 Tell = Callable[[str, "float | None"], None]
 _READY_S = 240.0  # the first run compiles the detector, on four nodes at once
-_SCENES_S = 6.0
 
 
 def start_demo(cluster: DemoCluster, seconds: float, tell: Tell, cancel: threading.Event) -> None:
@@ -51,10 +49,11 @@ def start_demo(cluster: DemoCluster, seconds: float, tell: Tell, cancel: threadi
     with ThreadPoolExecutor(2) as pool:
         works = [pool.submit(partial(sessions.load, card, cancel=cancel))]
         for agent, video in zip(cluster.agents, videos, strict=True):
-            for name, length in (("still", 1.0), ("scene", seconds)):
-                target, still = agent.folder / f"{name}.mp4", name == "still"
-                cut = partial(film, agent.scene, video, target, length, still=still)
-                works.append(pool.submit(cut))  # type: ignore[arg-type]
+            cut = partial(film, agent.scene, video)
+            works += [
+                pool.submit(cut, agent.folder / "still.mp4", 1 / FPS, still=True),  # type: ignore[arg-type]
+                pool.submit(cut, agent.folder / "scene.mp4", seconds, sparse=True),  # type: ignore[arg-type]
+            ]
         for work in works:
             work.result()
     sessions.close()
@@ -63,7 +62,7 @@ def start_demo(cluster: DemoCluster, seconds: float, tell: Tell, cancel: threadi
 
 
 def _await_members(cluster: DemoCluster, tell: Tell, cancel: threading.Event) -> None:
-    """Returns once every agent is receiving frames and is connected to all others."""
+    """Returns once every agent has received a frame and is connected to all others."""
     wanted = len(cluster.agents)
     end = time.monotonic() + _READY_S
     while True:
@@ -88,20 +87,3 @@ def _await_members(cluster: DemoCluster, tell: Tell, cancel: threading.Event) ->
                 f"({seen or 'none ran'}); discovery uses multicast on loopback: run edgesdk "
                 "doctor to check it"
             )
-
-
-def begin_scenes(cluster: DemoCluster, cancel: threading.Event) -> None:
-    """Returns once every camera plays its scene. Opening a video starts a new capture process."""
-
-    def incarnations() -> Counter[str]:
-        streams = [stream for member in cluster.newest.values() for stream in member.streams]
-        return Counter({stream.camera: stream.incarnation for stream in streams})
-
-    before = incarnations()
-    cluster.play()
-    end = time.monotonic() + _SCENES_S
-    while time.monotonic() < end and not cancel.wait(0.05):
-        cluster.poll()
-        now = incarnations()
-        if all(now[camera] > number for camera, number in before.items()):
-            return

@@ -8,7 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import pytest
 
 from edgesdk.cli.demo import demo_lines
 from edgesdk.demo.report import fresh_results
+from edgesdk.demo.scenes import SCENES
 from edgesdk.records import DemoSummary
 from tests.waiting import wait_for
 
@@ -33,20 +33,31 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("demo")
 
 
-@pytest.fixture(scope="module")
-def ended(folder: Path) -> dict[str, Any]:
-    """What a demo says, in which a node was killed, and which Ctrl-C ended in its second half.
-
-    Skipped where neither the cache nor the registry has its files.
-    """
-    process = subprocess.Popen(
-        [sys.executable, "-m", "edgesdk.cli.entry", "demo", "--duration", "12", "--json"],
+def start_demo(folder: Path, seconds: int) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [sys.executable, "-m", "edgesdk.cli.entry", "demo", "--duration", str(seconds), "--json"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
         env={**os.environ, "XDG_STATE_HOME": str(folder / "state")},
         cwd=folder,
     )
+
+
+def summary_of(process: subprocess.Popen[str]) -> dict[str, Any]:
+    """Waits for the demo's summary. Skips if neither the cache nor the registry has its files."""
+    out, errors = process.communicate(timeout=PATIENCE_S)
+    if process.returncode == NO_NETWORK:
+        pytest.skip("package registry out of reach")
+    assert process.returncode == 0, errors
+    document: dict[str, Any] = json.loads(out)
+    return document
+
+
+@pytest.fixture(scope="module")
+def ended(folder: Path) -> dict[str, Any]:
+    """The summary of a demo in which a node is killed, and which Ctrl-C ends in its second half."""
+    process = start_demo(folder, 12)
 
     def hall() -> psutil.Process | None:
         with contextlib.suppress(psutil.Error):  # it has just died
@@ -55,33 +66,38 @@ def ended(folder: Path) -> dict[str, Any]:
                     return child
         return None
 
-    def has_shown(camera: str, since_ns: int = 0) -> bool:
-        """Whether there is a result of *camera*'s scene, captured after *since_ns*."""
+    def has_played(half: int) -> bool:
+        """Whether the crossing has a result in half 1 or 2. Incarnation 1 is the warm-up."""
         results = folder / "results.jsonl"
         lines = results.read_bytes().split(b"\n")[:-1] if results.exists() else []
         return process.poll() is not None or any(
-            one["camera"] == camera
-            and one["incarnation"] > 1
-            and one["captured"]["utc_ns"] > since_ns
+            one["camera"] == "crossing" and one["incarnation"] > half
             for one in map(json.loads, lines)
         )
 
-    wait_for(lambda: has_shown("crossing"), "the first scene", every=0.2)
+    wait_for(lambda: has_played(1), "the first half", every=0.2)
     if (victim := hall()) is not None:
-        config = Path(victim.cmdline()[victim.cmdline().index("--config") + 1])
         victim.kill()
         wait_for(lambda: (again := hall()) and again.pid != victim.pid, "its restart", every=0.2)
-        wait_for(lambda: 'frames = "node"' in config.read_text(), "the second half", every=0.2)
-        # It begins once all nodes have read their files again.
-        alone = time.time_ns() + 2_000_000_000
-        wait_for(lambda: has_shown("crossing", alone), "a result in it", every=0.2)
+        wait_for(lambda: has_played(2), "the second half", every=0.2)
         process.send_signal(signal.SIGINT)
-    out, errors = process.communicate(timeout=PATIENCE_S)
-    if process.returncode == NO_NETWORK:
-        pytest.skip("package registry out of reach")
-    assert process.returncode == 0, errors
-    document: dict[str, Any] = json.loads(out)
-    return document
+    return summary_of(process)
+
+
+def test_both_halves_replay_the_same_frames(tmp_path: Path, records: Any) -> None:
+    summary = summary_of(start_demo(tmp_path, 6))
+    offered = {scene.name: len(scene.offered_frames(3)) for scene in SCENES}
+    assert min(offered.values()) > 1
+    results = records(tmp_path / summary["results"])
+    for incarnation, name in enumerate(("with_cluster", "without_cluster"), 2):
+        half = summary[name]
+        assert half["passed_by_camera"] == offered
+        played = [result for result in results if result["incarnation"] == incarnation]
+        assert {result["camera"]: result["sequence"] for result in played} == offered
+        assert half["ok"] == sum(result["state"] == "ok" for result in played)
+    # The nodes' own counters cover both halves and the warm-up frame.
+    for camera, counted in summary["applications"]["people"]["cameras"].items():
+        assert counted["frames"]["passed"] == 2 * offered[camera] + 1
 
 
 def test_demo_leaves_a_summary_results_and_a_picture(
@@ -120,6 +136,8 @@ def test_a_node_killed_from_elsewhere_is_survived_and_comes_back(ended: dict[str
     deaths = {name: node["deaths"] for name, node in ended["nodes"].items()}
     assert deaths == {"street": [], "crossing": [], "hall": ["killed by SIGKILL"], "garden": []}
     assert ended["accounted"] is True
+    offered = {scene.name: len(scene.offered_frames(6)) for scene in SCENES}
+    assert ended["with_cluster"]["passed_by_camera"] == offered
 
 
 def test_demo_writes_beside_results_that_are_there(tmp_path: Path) -> None:
