@@ -29,7 +29,12 @@ DEPRECATED = {
     "edgesdk.sinks.JsonLinesSink": "edgesdk.sinks.jsonl.JsonLinesSink",
     "edgesdk.sinks.MqttSink": "edgesdk.sinks.mqtt.MqttSink",
     "edgesdk.sinks.WebhookSink": "edgesdk.sinks.webhook.WebhookSink",
+    "edgesdk.testing.conformance.Subject": "edgesdk.testing.conformance.ConformanceModels",
+    "edgesdk.testing.conformance.onnx_subject": "edgesdk.testing.conformance.onnx_models",
+    "edgesdk.testing.conformance.tflite_subject": "edgesdk.testing.conformance.tflite_models",
     # Attributes, methods and arguments.
+    "BackendConformance.make_subject": "BackendConformance.make_models",
+    "BackendConformance.subject": "BackendConformance.models",
     "CameraStatus.decode_errors": "CameraStatus.damaged",
     "Caps.async_native": "Caps.concurrent",
     "Codec.bind": "Codec(card, variant, spec)",

@@ -4,6 +4,8 @@ import dataclasses
 import importlib
 import json
 import re
+import subprocess
+import sys
 import time
 import warnings
 from pathlib import Path
@@ -31,6 +33,7 @@ from edgesdk.sim.workload import case, draw
 from edgesdk.sinks import Sink
 from edgesdk.sinks.base import DeliveryReport
 from edgesdk.sinks.outbox import Outbox, OutboxLimits
+from edgesdk.testing.conformance import BackendConformance, ConformanceModels
 from tests.waiting import PATIENCE, wait_for
 
 SMALL = ("--nodes", 4, "--duration", 3, "--warm-up", 1)
@@ -61,7 +64,9 @@ def test_a_moved_name_warns_at_the_line_that_imports_it(name: str) -> None:
         assert program[old] is replacement
 
 
-@pytest.mark.parametrize("module", ["", ".errors", ".inference", ".models", ".sinks"])
+@pytest.mark.parametrize(
+    "module", ["", ".errors", ".inference", ".models", ".sinks", ".testing.conformance"]
+)
 def test_a_star_import_does_not_warn_and_unknown_names_stay_errors(module: str) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -120,6 +125,72 @@ def test_a_codec_binds_outputs(cards) -> None:
     with deprecated("Codec.bind"):
         binding = Codec(card, card.variants[0]).bind({"scores": np.zeros((1, 3), np.float32)})
     assert binding.names == {"scores": "scores"}
+
+
+THIRD_PARTY_SUITE = """
+import dataclasses
+import pytest
+from edgesdk.backends.onnxruntime import OnnxRuntime
+from edgesdk.testing.conformance import BackendConformance, Subject, onnx_subject
+
+def renamed(subject):
+    return dataclasses.replace(subject, cnn=subject.cnn.rename(subject.cnn.with_name("own.onnx")))
+
+class Suite(BackendConformance):
+    format = "custom"  # the suite cannot generate it, so its tests pass only with the override
+    file_name = "own.onnx"
+
+    def make_backend(self):
+        return OnnxRuntime()
+
+    def test_subject(self, subject, models):
+        assert isinstance(subject, Subject)
+        assert subject.cnn.name == self.file_name
+        assert subject is models
+
+class TestFixtureUse(Suite):
+    format, file_name = "onnx", "cnn.onnx"
+
+class TestMethodOverride(Suite):
+    def make_subject(self, directory):
+        return renamed(onnx_subject(directory))
+
+class TestOverrideThatCallsSuper(Suite):
+    format = "onnx"
+
+    def make_subject(self, directory):
+        return renamed(super().make_subject(directory))
+
+class TestFixtureOverride(Suite):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def subject(cls, tmp_path_factory):
+        return renamed(onnx_subject(tmp_path_factory.mktemp("own")))
+
+class TestInheritedFixtureOverride(TestFixtureOverride):
+    pass
+"""
+
+
+def test_a_conformance_suite_runs_on_its_own_subject(tmp_path: Path) -> None:
+    (tmp_path / "test_suite.py").write_text(THIRD_PARTY_SUITE)
+    selection = "test_subject or test_outputs_equal_those_of_the_reference"
+    command = [sys.executable, "-m", "pytest", "-q", "-k", selection]
+    run = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=False
+    )
+    assert (run.returncode, "10 passed" in run.stdout) == (0, True), run.stdout
+    for name in ("make_subject", "subject"):
+        assert f"use {DEPRECATED[f'BackendConformance.{name}']}" in run.stdout
+
+
+def test_make_subject_returns_the_models_of_make_models(tmp_path: Path) -> None:
+    class Suite(BackendConformance):
+        def make_models(self, directory: Path) -> ConformanceModels:
+            return ConformanceModels(directory / "own.onnx", dict)
+
+    with deprecated("BackendConformance.make_subject"):
+        assert Suite().make_subject(tmp_path).cnn == tmp_path / "own.onnx"
 
 
 def test_offer_reserves() -> None:

@@ -19,7 +19,7 @@ RELEASES = {
     for file in sorted(Path(__file__).with_name("interfaces").glob("*.json"))
 }
 
-# The two releases disagree on a default or on the name of a positional parameter here, and 9540f5f
+# 161d4af and 9540f5f disagree on a default or on the name of a positional parameter here; 9540f5f
 # wins. test_deprecated.py makes the calls of 161d4af.
 for name in (
     "edgesdk:Camera.gate",
@@ -33,6 +33,11 @@ for name in (
     RELEASES["161d4af"]["python"][name] = None
 # The default policy is the same one, which 9540f5f reports as "balancer".
 del RELEASES["161d4af"]["commands"]["edgesdk sim --policy default"]
+# 161d4af.json lacks the conformance suite, which has a file of its own. The parameters of a fixture
+# are the fixtures that it depends on: pytest supplies them, and no program does.
+for name in ("fresh", "session", "subject"):
+    fixture = f"edgesdk.testing.conformance:BackendConformance.{name}"
+    RELEASES["161d4af-conformance"]["python"][fixture] = None
 
 
 @pytest.mark.parametrize(
