@@ -4,11 +4,14 @@ Nothing here depends on today's date: spans, certificates and retention are judg
 the archive records.
 """
 
+import hashlib
 import json
+import sqlite3
 import tarfile
 import time
 import zipfile
-from datetime import datetime
+from contextlib import closing
+from datetime import datetime, timedelta
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -16,28 +19,54 @@ from typing import Any
 import httpx
 import msgspec
 import pytest
+from cryptography import x509
 
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.roster import Roster
 from edgesdk.config import load_config
+from edgesdk.deployment.store import DeploymentStore
+from edgesdk.durations import DiskSpace
+from edgesdk.graph import compile_applications, load_application
+from edgesdk.history.housekeeping import Housekeeper
+from edgesdk.history.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
 from edgesdk.history.verdicts import read_verdicts
+from edgesdk.integrations.home_assistant_identity import DeviceIdentity
 from edgesdk.integrations.pool_setup import write_config
+from edgesdk.models import ModelRegistry
 from edgesdk.portal.server import run_portal
 from edgesdk.provision.budget import Account
+from edgesdk.provision.fleet_handovers import HandoverJournal
+from edgesdk.provision.pod_authority import PodAuthority
 from edgesdk.runtime.agent import recall
+from edgesdk.runtime.identities import NodeIdentities
 from edgesdk.runtime.ladders import read_ladders, write_ladders
 from edgesdk.runtime.ledger import Journal
+from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.runtime.programs import ProgramStore
 from edgesdk.runtime.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.web.node_accounts import existing_accounts
 from tests.conftest import records_of
 from tests.waiting import PATIENCE
 
 ARCHIVES = sorted(Path(__file__).with_name("stores").glob("*.tar.gz"))
+NO_RETENTION = RetentionSettings({}, None, DiskSpace())
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda file: file.name.partition(".")[0])
+def release_of(archive: Path) -> str:
+    return archive.name.partition(".")[0]
+
+
+# For the stores that 9540f5f.tar.gz lacks.
+since_7956fbe8 = pytest.mark.parametrize(
+    "written", [a for a in ARCHIVES if release_of(a) != "9540f5f"], ids=release_of, indirect=True
+)
+
+
+@pytest.fixture(params=ARCHIVES, ids=release_of)
 def written(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Unpacks a release's stores into the working folder; returns what that release read."""
     with tarfile.open(request.param) as archive:
@@ -156,7 +185,7 @@ def test_assignment_and_spending(written) -> None:
 
 def test_pool_keeps_its_members_revocations_and_settings(written) -> None:
     folder, was = Path("state/pool"), written["pool"]
-    now = datetime.fromisoformat(was["now"].replace("Z", "+00:00"))
+    now = msgspec.convert(was["now"], datetime)
     authority = Authority(folder / "authority")
     assert_whole(authority.registry, was["registry"])
     node = Credentials.load(folder / "node.bundle", now=now)
@@ -185,9 +214,130 @@ def test_portal_keeps_cameras_accounts_jobs_and_results(written, monkeypatch) ->
         assert_whole([json.loads(line) for line in results], was["results"])
         with zipfile.ZipFile(BytesIO(client.get("jobs/1/pictures.zip").content)) as images:
             served = {name: images.read(name) for name in images.namelist()}
-    # Each image is under its released name, and under the path that its record has.
+    if "images" in was:
+        digests = {name: hashlib.sha256(image).hexdigest() for name, image in served.items()}
+        assert_whole(digests, was["images"])
+        return
+    # A job of 9540f5f: each image is under its released name, and under its record's path.
     job = Path("portal/jobs/1")
     stored = {str(file.relative_to(job)): file.read_bytes() for file in job.rglob("*.jpg")}
     assert stored
     assert {name: served.pop(name) for name in stored} == stored
     assert sorted(served.values()) == sorted(stored.values())
+
+
+@since_7956fbe8
+def test_portal_keeps_edits_deletions_owners_and_tiles(written, monkeypatch) -> None:
+    was = written["portal"]
+    monkeypatch.setattr(time, "time", lambda: was["now"])
+    with closing(sqlite3.connect("portal/portal.sqlite")) as database:
+        assert database.execute("PRAGMA user_version").fetchone()[0] >= 5
+    token = {"Authorization": f"Bearer {was['token']}"}
+    with (
+        run_portal(Path("portal").resolve(), "127.0.0.1:0") as (_, url),
+        httpx.Client(base_url=f"{url.rstrip('/')}/api", timeout=PATIENCE, headers=token) as client,
+    ):
+        assert_whole(client.get("owners").json(), was["owners"])
+        assert_whole(client.get("portal").json()["tiles"], was["tiles"])
+        assert client.get("jobs/3").status_code == 404
+        assert "Tent" in client.get("jobs/2/results.csv").text  # its camera was deleted
+        longer_list = was["list"] + "9,Gate,file:gate.mp4,0,0,b\n"
+        assert client.post("imports?source=town&store=1", content=longer_list).is_success
+        names = {one["id"]: one["name"] for one in client.get("cameras").json()["cameras"]}
+    # The import keeps the edited name, and does not reuse the id of the deleted camera.
+    assert names == {1: "Süd 門", 2: "Back yard", 4: "Gate"}
+
+
+@since_7956fbe8
+def test_a_node_still_owns_its_recordings_with_their_retention(written) -> None:
+    was, owner = written["ownership"], owner_id(Path("agent"))
+    assert owner == was["owner"]
+    folder = CameraFolders(Path("history"), owner, "cam1", NO_RETENTION).claim("door")
+    assert folder == Path("history/door")
+    assert_whole(read_mark(folder), was["mark"])
+    assert read_mark(folder).keep_ns == 7 * 86_400 * 10**9
+
+
+@since_7956fbe8
+def test_retention_remembers_a_clock_jump(written) -> None:
+    folders = CameraFolders(Path("history"), "owner", "cam1", NO_RETENTION)
+    record = Housekeeper(folders, Path("state"))._clock.record
+    assert record.ahead_ns == 3600 * 10**9
+    assert_whole(record, written["history_clock"]["record"])
+
+
+@since_7956fbe8
+def test_an_application_finds_its_travel_times(written, in_process) -> None:
+    assert in_process("models", "add", "cells.toml")[0] == 0
+    app = load_application("applications.py:visitors")
+    plan = compile_applications([(app, "door")], ModelRegistry().resolve)
+    identities = NodeIdentities()
+    identities.connect(StageGraph(plan, "door"), Path("state"))
+    (directory,) = identities.directories.values()
+    assert_whole(directory.travel.export(), written["travel_times"]["counts"])
+
+
+@since_7956fbe8
+@pytest.mark.parametrize("folder", ["programs", "deployed"])
+def test_a_stored_program_loads_and_can_be_sent_to_a_peer(written, folder: str) -> None:
+    was, store = written["programs"], ProgramStore(Path("state", folder))
+    assert load_application(store.address(was["address"])).name == "pixels"
+    assert hashlib.sha256(store.read(was["sha256"], 0)).hexdigest() == was["sha256"]
+
+
+@since_7956fbe8
+def test_a_deployment_keeps_its_signature_and_its_rollout(written) -> None:
+    was = written["programs"]
+    now = msgspec.convert(was["now"], datetime)
+    node = Credentials.load("state/pool/node.bundle", now=now)
+    store = DeploymentStore(Path("state"), node)
+    assert_whole(store.entries, was["entries"])
+    entry = store.entries["pixels"]
+    record = entry.signed.verify(node, now)
+    assert_whole(record, was["record"])
+    assert record.release_for("cam1") == entry.running != record.release_for("cam2")
+
+
+@since_7956fbe8
+def test_roster(written) -> None:
+    now = msgspec.convert(written["pool"]["now"], datetime)
+    roster = Roster(Path("state"), Credentials.load("state/pool/node.bundle", now=now))
+    assert_whole(roster.members(), written["roster"]["members"])
+
+
+@since_7956fbe8
+def test_web_accounts_keep_passwords_sessions_and_invitations(written, monkeypatch) -> None:
+    was = written["web_accounts"]
+    monkeypatch.setattr(time, "time", lambda: was["now"])  # sessions expire
+    accounts = existing_accounts(Path("state"))
+    sessions = (
+        was["session"],
+        accounts.sign_in("admin", was["password"], ""),
+        accounts.accept(was["invitation"], "another long password"),
+    )
+    assert [accounts.session_row(one)["name"] for one in sessions] == ["admin", "admin", "guard"]
+    assert_whole(accounts.advertised(), was["advertised"])
+
+
+@since_7956fbe8
+def test_home_assistant_device_id(written) -> None:
+    identity = DeviceIdentity("cam1", Path("state"))
+    assert identity.suffix
+    assert {"id": identity.id, "since": identity.claim()} == written["home_assistant"]
+
+
+@since_7956fbe8
+def test_certificates_of_pods_can_be_renewed(written) -> None:
+    authority = PodAuthority(Path("manager/cluster"))
+    assert (authority.names(), authority.unfinished) == ({"running", "launching"}, {"launching"})
+    pod = Credentials.parse(written["kubernetes"]["bundle"].encode(), Path("running.bundle"))
+    last_day = pod.certificate.not_valid_after_utc - timedelta(days=1)
+    renewed = x509.load_pem_x509_certificate(authority.renewal("running", last_day))
+    pod.check(renewed, last_day + timedelta(days=2))
+    assert renewed.public_key() == pod.certificate.public_key()
+
+
+@since_7956fbe8
+def test_handovers_between_pods(written) -> None:
+    journal = HandoverJournal(Path("manager/handovers"))
+    assert_whole(journal.open, written["kubernetes"]["handovers"])

@@ -1,6 +1,7 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, with its ``test`` extra::
+Run it with the Python of an installation of the release, ``7956fbe8`` or later, with its
+``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
 
@@ -10,6 +11,8 @@ it are made for the archive and protect nothing.
 
 from __future__ import annotations
 
+import hashlib
+import io
 import json
 import os
 import signal
@@ -19,6 +22,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import zipfile
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -28,18 +32,36 @@ import httpx
 import msgspec
 import numpy as np
 
-from edgesdk.cli.serve import write_config
+from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.roster import Roster
+from edgesdk.cluster.transport_peer_state import Peer
+from edgesdk.deployment.records import DeploymentRecord, Release, sign
+from edgesdk.deployment.store import DeploymentStore
+from edgesdk.durations import DiskSpace
+from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
+from edgesdk.history.housekeeping import Housekeeper
+from edgesdk.history.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
+from edgesdk.integrations.home_assistant_identity import DeviceIdentity
+from edgesdk.integrations.pool_setup import write_config
+from edgesdk.models import ModelRegistry
 from edgesdk.models.score_head import ScoreHead
 from edgesdk.portal.server import run_portal
 from edgesdk.provision.budget import Account
+from edgesdk.provision.fleet_handovers import HandoverJournal
+from edgesdk.provision.pod_authority import PodAuthority
 from edgesdk.runtime import agent, ladders, score_heads
+from edgesdk.runtime.identities import NodeIdentities
 from edgesdk.runtime.ledger import Journal
+from edgesdk.runtime.operator_state import OperatorState, StateBundle
+from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.runtime.programs import ProgramStore, pack_program, upload_program
 from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.web.node_accounts import NodeAccounts
 
 # Last, so that edgesdk is the installed one.
 sys.path.append(str(Path(__file__).resolve().parents[2]))
@@ -48,6 +70,7 @@ from tests.waiting import PATIENCE, wait_for
 
 EDGESDK = str(Path(sys.executable).with_name("edgesdk"))
 PASSWORD = "password of the archive"
+NO_RETENTION = RetentionSettings({}, None, DiskSpace())
 APPLICATIONS = """import edgesdk as edge
 
 @edge.app(deadline="30s")
@@ -62,6 +85,14 @@ def brightness(frame) -> edge.Measurement:
 @edge.app(deadline="30s")
 def pixels(camera: edge.Camera):
     return camera.apply(brightness)
+
+@edge.operator(version=1)
+def embed(frame, tracks) -> list:
+    return [[1.0, 0.0] for _ in tracks]
+
+@edge.app(deadline="30s")
+def visitors(camera: edge.Camera):
+    return camera.detect("cells", score=0.5).track().identify(embed)
 """
 NODE = """schema = 1
 [node]
@@ -116,7 +147,8 @@ def history() -> dict[str, Any]:
     write_video("door.mp4")
     edgesdk("models", "add", "cells.toml")
     began = time.time()
-    # Results in the folder of an hour that is over, which the agent packs.
+    # Results in the folder of an hour that is over, which the agent packs if it owns the camera.
+    CameraFolders(Path("history"), owner_id(Path("agent")), "cam1", NO_RETENTION).claim("yard")
     over = hour_folder(Path("history/yard"), round((began - 3 * 3600) * 1e9))
     over.mkdir(parents=True)
     yard = ("--camera", "yard=file:door.mp4?pace=fast", "--out", f"{over}/cells.jsonl")
@@ -235,8 +267,106 @@ def pool() -> dict[str, Any]:
     return {"now": datetime.now(timezone.utc), "registry": authority.registry, "tables": tables}
 
 
+def ownership() -> dict[str, Any]:
+    """The id of the agent that recorded the history, and the mark of its camera's folder."""
+    return {"owner": owner_id(Path("agent")), "mark": read_mark(Path("history/door"))}
+
+
+def history_clock() -> dict[str, Any]:
+    """A jump of the system clock, one hour forward."""
+    housekeeper = Housekeeper(
+        CameraFolders(Path("history"), "", "cam1", NO_RETENTION), Path("state")
+    )
+    housekeeper.observe_clock(10**18, 0)
+    housekeeper.observe_clock(10**18 + 3601 * 10**9, 10**9)
+    return {"record": housekeeper._clock.record}
+
+
+def travel_times() -> dict[str, Any]:
+    """Transitions between cameras, which a node saves under the key of its application."""
+    app = load_application("applications.py:visitors")
+    plan = compile_applications([(app, "door")], ModelRegistry().resolve)
+    identities = NodeIdentities()
+    identities.connect(StageGraph(plan, "door"), Path("state"))
+    (directory,) = identities.directories.values()
+    for seconds in (4, 4, 30):
+        directory.travel.observe("door", "yard", seconds)
+    identities.close()
+    return {"counts": directory.travel.export()}
+
+
+def programs() -> dict[str, Any]:
+    """An uploaded program, and a deployed one in the middle of its rollout."""
+    state = Path("state")
+    program = pack_program("applications.py:pixels")
+    upload_program(program, ProgramStore(state / "programs").put)
+    ProgramStore(state / "deployed").add(program.sha256, program.data)
+    node = Credentials.load(state / "pool/node.bundle")
+    first = Release(version=program.sha256, size=len(program.data), address=program.address)
+    second = msgspec.structs.replace(first, cameras=("door*",), memory="1GB", timeout_ns=10**9)
+    record = DeploymentRecord(cluster=node.fingerprint, name="pixels").begun(1).finished(first)
+    record = record.begun(2).pinned("cam1", second)
+    signed = sign(record, Credentials.load(state / "pool/authority/operator.bundle"))
+    store = DeploymentStore(state, node)
+    store.note_running(signed, second, ("door",))
+    return {
+        "now": datetime.now(timezone.utc),
+        "address": program.address,
+        "sha256": program.sha256,
+        "record": record,
+        "entries": store.entries,
+    }
+
+
+def roster() -> dict[str, Any]:
+    """A peer of the pool's node."""
+    state = Path("state")
+    peers = Roster(state, Credentials.load(state / "pool/node.bundle"))
+    certificate = Credentials.load(state / "pool/authority/cam2.bundle").certificate
+    expires, serial = certificate.not_valid_after_utc, certificate.serial_number
+    peers.note(Peer(2, "cam2", "", ("127.0.0.1", 7440), "", expires, serial=serial))
+    wait_for(lambda: list(state.glob("roster-*.json")))
+    return {"members": peers.members()}
+
+
+def web_accounts() -> dict[str, Any]:
+    """An account with a password and a session, an open invitation, and the web UI's address."""
+    accounts = NodeAccounts(Path("state"))
+    session = accounts.accept(accounts.add("admin"), PASSWORD)
+    accounts.advertise("https://cam1.example:8443", "ab" * 32)
+    return {
+        "now": time.time(),
+        "password": PASSWORD,
+        "session": session,
+        "invitation": accounts.add("guard"),
+        "advertised": accounts.advertised(),
+    }
+
+
+def home_assistant() -> dict[str, Any]:
+    """A device id with a suffix, which a node cannot derive from its name."""
+    identity = DeviceIdentity("cam1", Path("state"))
+    identity.step_aside()
+    return {"id": identity.id, "since": identity.claim()}
+
+
+def kubernetes() -> dict[str, Any]:
+    """Certificates of a running and of a launching pod, and a handover between them."""
+    authority = PodAuthority(Path("manager/cluster"))
+    bundle = authority.issue("running")
+    authority.confirm("running")
+    authority.issue("launching")
+    operator = OperatorState(
+        camera="door", operator="id", name="count", state={"total": 3}, apps=("cells",)
+    )
+    states = StateBundle(states=[operator], cameras=["door"], taken_ns=5, boot="boot")
+    journal = HandoverJournal(Path("manager/handovers"))
+    journal.record("cells/door", "launching", states)
+    return {"bundle": bundle.decode(), "handovers": journal.open}
+
+
 def portal() -> dict[str, Any]:
-    """Cameras, accounts with a password and a token, and a finished job with results."""
+    """Edited and deleted cameras, accounts, owners, map tiles, and finished and deleted jobs."""
     with run_portal(Path("portal").resolve(), "127.0.0.1:0") as (parts, url):
         client = httpx.Client(base_url=url, timeout=PATIENCE, trust_env=False)
 
@@ -260,6 +390,21 @@ def portal() -> dict[str, Any]:
         number = call("POST", "jobs", json=job).json()["id"]
         wait_for(lambda: call("GET", f"jobs/{number}").json()["ended"], every=0.5)
         assert not call("GET", f"jobs/{number}").json()["reason"]
+        call("POST", "cameras/2", json={"name": "Back yard"})
+        call("POST", "imports?source=fair&store=1", content=f"id,name,url\n1,Tent,{scene}\n")
+        for camera in (3, 1):
+            later = call("POST", "jobs", json=job | {"cameras": [camera], "seconds": 1}).json()[
+                "id"
+            ]
+            wait_for(lambda later=later: call("GET", f"jobs/{later}").json()["ended"], every=0.5)
+        call("DELETE", f"jobs/{later}")
+        call("DELETE", "cameras/3")
+        tiles = {"url": "https://tiles.example/{z}/{x}/{y}.png", "attribution": "Example"}
+        call("POST", "tiles", json=tiles)
+        with zipfile.ZipFile(
+            io.BytesIO(call("GET", f"jobs/{number}/pictures.zip").content)
+        ) as zipped:
+            images = {n: hashlib.sha256(zipped.read(n)).hexdigest() for n in zipped.namelist()}
         cameras = call("GET", "cameras").json()["cameras"]
         stable = ("id", "name", "lat", "lon", "tags")
         return {
@@ -270,19 +415,24 @@ def portal() -> dict[str, Any]:
             "users": call("GET", "users").json(),
             "jobs": call("GET", "jobs").json(),
             "results": lines(call("GET", f"jobs/{number}/results.jsonl").text),
+            "images": images,
+            "list": listed,
+            "owners": call("GET", "owners").json(),
+            "tiles": tiles,
         }
 
 
 def pack(archive: Path, forbidden: list[str]) -> None:
     def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        if member.name.endswith(("lock", "log.txt")):
+        # A job's process.json has the boot id of this machine.
+        if member.name.endswith(("lock", "log.txt", "process.json")):
             return None
         data = Path(member.name).read_bytes() if member.isfile() else b""
         assert not [text for text in forbidden if text.encode() in data], member.name
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
         return member
 
-    stores = ("history", "state", "manager", "portal")
+    stores = ("history", "agent/history-owner", "state", "manager", "portal")
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
             out.add(name, filter=anonymous)
@@ -293,9 +443,14 @@ def main(archive: Path) -> None:
         os.chdir(folder)
         os.environ.update(XDG_STATE_HOME=f"{folder}/home", XDG_CACHE_HOME=f"{folder}/cache")
         Path("name.toml").write_text('schema = 1\n[node]\nname = "cam1"\n')
-        expected = {part.__name__: part() for part in (history, outboxes, node_state, pool, portal)}
+        parts = (
+            history, ownership, outboxes, node_state, history_clock, travel_times, pool, programs,
+            roster, web_accounts, home_assistant, kubernetes, portal,
+        )  # fmt: skip
+        expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
-        pack(archive, [folder, sys.prefix, f"{Path.home()}/", f'"{socket.gethostname()}'])
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        pack(archive, [folder, boot_id, sys.prefix, f"{Path.home()}/", f'"{socket.gethostname()}'])
 
 
 if __name__ == "__main__":
