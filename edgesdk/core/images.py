@@ -178,6 +178,23 @@ class TensorFormat:
         return out
 
 
+def to_jfif(
+    image: ImagePlanes, part: Rectangle, to: Rectangle, size: tuple[int, int], pad: int
+) -> NDArray[np.uint8]:
+    """Resizes *part* of a YUV *image* into the planes that JPEG compresses, without the GIL.
+
+    Returns uint8 ``[width * height * 3 / 2]``: I420 of *size* (width and height, both even) in the
+    full range of BT.601, with gray *pad* around *to*. Raises ValueError if a size does not fit.
+    """
+    width, height = size
+    out = np.empty(width * height * 3 // 2, np.uint8)
+    job = ffi.new("edge_image_job *", (image.fields, part, to))
+    room = scratch((width + lib.EDGE_IMAGE_SPARE_COLUMNS) * lib.EDGE_IMAGE_SCRATCH)
+    code = lib.edge_image_to_jfif(job, width, height, pad, ffi.from_buffer(_BYTES, out), *room)
+    check_sizes(code, "an image")
+    return out
+
+
 def tensor_to_pixels(tensor: NDArray[Any], *, planar: bool, scale: float = 1) -> NDArray[np.uint8]:
     """Returns the uint8 ``[height, width, 3]`` pixels of one image of a tensor.
 

@@ -99,7 +99,7 @@ class ModelCard:
         tables = [self.labels, *self.heads.values()]
         return tuple(dict.fromkeys(name for table in tables for name in table.values()))
 
-    @property
+    @cached_property
     def input_size(self) -> tuple[int, int]:
         """Returns width and height in pixels of the image input of the first variant."""
         if self.backbone is not None:

@@ -39,7 +39,7 @@ from edgesdk.models.metadata import labels_of
 from edgesdk.models.postprocess.classification import classify, embed
 from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
-from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage
+from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage, ResizedPlanes
 from edgesdk.values import Classification, Detections, Embedding, RawOutputs
 
 Value = Detections | Classification | Embedding | RawOutputs
@@ -144,6 +144,12 @@ class Codec:
         """
         small: list[ResizedImage] = self._encoder.shrink(images)
         return small
+
+    def shrink_planes(self, image: Image) -> ResizedPlanes | None:
+        """Crops and resizes a YUV frame into the planes that JPEG compresses; encode() accepts the
+        result. Returns None if *image* or the model's input needs :meth:`shrink` instead."""
+        planes: ResizedPlanes | None = self._encoder.shrink_planes(image)
+        return planes
 
     def check(self, image: NDArray[Any]) -> None:
         """Raises InputMismatch unless *image* has the shape and dtype that shrink() produces."""

@@ -21,7 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.boxes import FrameMapping
-from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat, tensor_to_pixels
+from edgesdk.core.frames import ColourRange
+from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat, tensor_to_pixels, to_jfif
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import InputMismatch
 from edgesdk.models.card import layout_of, size_of
@@ -134,6 +135,14 @@ class ResizedImage(NamedTuple):
     geometry: Geometry
 
 
+class ResizedPlanes(NamedTuple):
+    """Holds an image at a model's input size as the planes that JPEG compresses: 4:2:0, in the full
+    range of BT.601. *geometry* is its position in the frame."""
+
+    image: YuvImage
+    geometry: Geometry
+
+
 class InputImage(NamedTuple):
     """Holds an image that a client has already made into a tensor, which is only read.
 
@@ -146,7 +155,7 @@ class InputImage(NamedTuple):
     scale: float = 1
 
 
-Image = tuple[NDArray[np.uint8] | YuvImage, Any, Any] | ResizedImage | InputImage
+Image = tuple[NDArray[np.uint8] | YuvImage, Any, Any] | ResizedImage | ResizedPlanes | InputImage
 
 
 class ImageEncoder:
@@ -209,6 +218,22 @@ class ImageEncoder:
             small.append(image)
         return small
 
+    def shrink_planes(self, image: Image) -> ResizedPlanes | None:
+        """Crops and resizes a YUV frame without converting it to the model's colour.
+
+        Returns None for any other image, and for an input that is gray, has an odd size or is not
+        interpolated linearly.
+        """
+        if len(image) != 3 or not isinstance(image[0], YuvImage):
+            return None
+        width, height = self.width, self.height
+        if self.channels != 3 or width % 2 or height % 2 or self._spec.interpolation != "linear":
+            return None
+        job, geometry = self._plan(image)
+        data = to_jfif(*job, (width, height), self._pad)
+        planes = YuvImage.from_buffer(data, width, height, width, colour_range=ColourRange.FULL)
+        return ResizedPlanes(planes, geometry)
+
     @property
     def picture_bytes(self) -> int:
         """Returns the bytes of one image of shrink()."""
@@ -260,6 +285,8 @@ class ImageEncoder:
             self.check(image.image)
             planes = ImagePlanes.of_pixels(image.image, self._colour)
             return (planes, self._whole, self._whole), image.geometry
+        if isinstance(image, ResizedPlanes):
+            return (image.image.planes(), self._whole, self._whole), image.geometry
         pixels, colour, box = image
         colour = str(getattr(colour, "name", colour))
         if not isinstance(pixels, YuvImage) and colour not in ("BGR", "RGB", "GRAY"):

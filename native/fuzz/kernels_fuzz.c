@@ -3,9 +3,9 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    static void (*const cases[])(struct draw *) = {image_case, floats_case, yolo_case,
-                                                   tracker_case};
+    static void (*const cases[])(struct draw *) = {image_case, floats_case, yolo_case, tracker_case,
+                                                   jfif_case};
     struct draw d = {.bytes = data, .size = size, .seed = 1};
-    cases[below(&d, 4)](&d);
+    cases[below(&d, 5)](&d);
     return 0;
 }

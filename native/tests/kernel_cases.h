@@ -140,6 +140,28 @@ static inline void image_case(struct draw *d)
     release_all(d);
 }
 
+/* The same for the planes of JPEG. */
+static inline void jfif_case(struct draw *d)
+{
+    edge_image_job job = {.image = noisy_image(d)};
+    job.from = rectangle_within(d, job.image.width, job.image.height);
+    int32_t width = 2 + 2 * below(d, 50), height = 2 + 2 * below(d, 6);
+    job.to = rectangle_within(d, width, height);
+    size_t bytes = (size_t)(width * height) * 3 / 2;
+    size_t room = (size_t)(width + EDGE_IMAGE_SPARE_COLUMNS) * EDGE_IMAGE_SCRATCH;
+    int expected = job.image.kind == EDGE_PLANES_YUV ? 0 : -EINVAL;
+    void *scratch = owned(d, room), *out[2];
+    for (int vectors = 0; vectors < 2; vectors++) {
+        out[vectors] = memset(owned(d, bytes), vectors, bytes);
+        edge_image_use_vectors(vectors);
+        CHECK_EQ(edge_image_to_jfif(&job, width, height, 7, out[vectors], scratch, room), expected);
+    }
+    CHECK_EQ(edge_image_to_jfif(&job, width, height, 7, out[0], scratch, room - 1), -EINVAL);
+    CHECK_EQ(edge_image_to_jfif(&job, width, height + 1, 7, out[0], scratch, room), -EINVAL);
+    CHECK(expected != 0 || memcmp(out[0], out[1], bytes) == 0);
+    release_all(d);
+}
+
 /* Each float becomes the nearest byte, in its pixel. */
 static inline void floats_case(struct draw *d)
 {

@@ -88,6 +88,7 @@ int main(void)
     struct draw d = {.seed = 1};
     for (int i = 0; i < soak_count(20000, 10); i++) {
         image_case(&d);
+        jfif_case(&d);
         yolo_case(&d);
         assignment_is_optimal(&d);
         if (i % 20 == 0) {

@@ -247,3 +247,45 @@ def test_what_does_not_fit_is_refused_before_it_is_read() -> None:
     ):
         with pytest.raises(ValueError, match=message):
             attempt()
+
+
+@pytest.mark.parametrize("colour_range", [ColourRange.LIMITED, ColourRange.FULL])
+@pytest.mark.parametrize("colour_space", [ColourSpace.BT601, ColourSpace.BT709, ColourSpace.BT2020])
+@pytest.mark.parametrize("resize", ["stretch", "letterbox", "crop"])
+@pytest.mark.parametrize("nv12", [False, True])
+def test_planes_for_jpeg_show_the_same_image_as_converted_pixels(
+    colour_range: int, colour_space: int, resize: Any, nv12: bool
+) -> None:
+    """Chroma is smooth here, so that its resolution does not matter."""
+    rng = np.random.default_rng(colour_space)
+    width, height = 202, 118
+    luma = rng.integers(70, 180, height * width, np.uint8)
+    u, v = np.meshgrid(np.linspace(108, 148, width // 2), np.linspace(148, 108, height // 2))
+    chroma = np.stack([u, v], axis=-1 if nv12 else 0).astype(np.uint8)
+    data = np.concatenate([luma, chroma.ravel()])
+    colours = {"colour_space": colour_space, "colour_range": colour_range}
+    frame = YuvImage.from_buffer(data, width, height, width, nv12=nv12, **colours)
+    spec = InputTensor(name="x", shape=(1, 96, 96, 3), dtype="uint8", colour="BGR", resize=resize)
+    encoder = ImageEncoder(spec, align="centre")
+    for box in (None, (31, 17, 92, 110)):
+        planes = encoder.shrink_planes((frame, "BGR", box))
+        (expected,), (actual,) = encoder.shrink([(frame, "BGR", box)]), encoder.shrink([planes])
+        assert actual.geometry == expected.geometry
+        difference = np.abs(actual.image.astype(int) - expected.image)
+        # Padding that shares a chroma sample with the image takes its colour.
+        assert np.percentile(difference, 97) <= 2
+        assert difference.mean() < 1
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"shape": (1, 33, 32, 3)},
+        {"shape": (1, 32, 32, 1), "colour": "GRAY"},
+        {"interpolation": "area"},
+    ],
+)
+def test_inputs_that_planes_cannot_serve_are_left_to_shrink(keys: dict[str, Any]) -> None:
+    spec = InputTensor(**{"name": "x", "shape": (1, 32, 32, 3), "dtype": "uint8", **keys})
+    frame = YuvImage.from_buffer(np.zeros(64 * 48 * 3 // 2, np.uint8), 64, 48, 64)
+    assert ImageEncoder(spec, align="centre").shrink_planes((frame, "BGR", None)) is None

@@ -1,4 +1,5 @@
 /* Converts an image row by row, so that no intermediate image leaves the cache. */
+#include "jfif.h"
 #include "sampler.h"
 #include "tensor.h"
 
@@ -184,5 +185,19 @@ int edge_image_convert(const edge_image_job *jobs, uint32_t count, const edge_te
         convert(&jobs[i], &tensor, arena);
         tensor.data += items * (size_t)format->item_bytes;
     }
+    return 0;
+}
+
+int edge_image_to_jfif(const edge_image_job *job, int32_t width, int32_t height, uint8_t pad,
+                       uint8_t *out, void *scratch, size_t scratch_bytes)
+{
+    edge_tensor_format format = {.width = width, .height = height, .item_bytes = 1, .pad = pad};
+    if (!edge_tensor_format_is_valid(&format) || width % 2 || height % 2 ||
+        job->image.kind != EDGE_PLANES_YUV || !job_is_valid(job, &format) ||
+        scratch_bytes < ((size_t)width + EDGE_IMAGE_SPARE_COLUMNS) * EDGE_IMAGE_SCRATCH) {
+        return -EINVAL;
+    }
+    struct matrix matrix = matrix_of(&job->image);
+    edge_jfif_convert(job, &matrix, &format, out, (struct arena){scratch});
     return 0;
 }

@@ -70,6 +70,12 @@ typedef struct edge_image_job {
 int edge_image_convert(const edge_image_job *jobs, uint32_t count, const edge_tensor_format *format,
                        void *out, void *scratch, size_t scratch_bytes);
 
+/* Resizes a rectangle of a YUV image into the planes that JPEG compresses: I420 in the full range
+ * of BT.601, `width` x `height` (both even), gray `pad` around `to`. `out` has width * height * 3 /
+ * 2 bytes. Returns 0, or -EINVAL without writing anything. */
+int edge_image_to_jfif(const edge_image_job *job, int32_t width, int32_t height, uint8_t pad,
+                       uint8_t *out, void *scratch, size_t scratch_bytes);
+
 /* Writes `pixels` pixels of three interleaved bytes: each of the 3 * `pixels` `values` times
  * `scale`, rounded and saturated; NaN becomes 0. `planar`: whether `values` is CHW. */
 void edge_image_from_floats(const float *values, size_t pixels, int planar, float scale,
