@@ -288,6 +288,7 @@ class _Services:
         deadline_ns: int,
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
+        holds_frame: bool = False,
     ) -> None:
         def told(outcome: Outcome) -> None:
             self.post([partial(done, outcome)])

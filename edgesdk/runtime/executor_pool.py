@@ -148,7 +148,7 @@ class ExecutorPool:
                     self.add_model(model)
                 queue = _queue(plan, stage, terms.app, camera.queue, lossless)
                 if registry is not None:
-                    terms = replace(terms, queue=queue)
+                    terms = replace(terms, queue=queue, queued_frames=camera.queue)
                     port = Port(NO_STREAM, MAX_GROUP, model, stage.options, terms, terms.exact)
                 elif isinstance(model, LoadedModel):
                     try:

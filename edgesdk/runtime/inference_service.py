@@ -150,12 +150,14 @@ class InferenceService:
         deadline_ns: int,
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
+        holds_frame: bool = False,
     ) -> None:
         """Submits one group of images or one custom operator call. *done* runs on the
         dispatcher.
         """
         request = Request(port.stream, port.model, pictures, deadline_ns, done, port.options)
         request.captured_ns, request.terms, request.exact = captured_ns, port.terms, port.exact
+        request.holds_frame = holds_frame
         self.submit(request)
 
     def submit(self, request: Request) -> None:

@@ -327,15 +327,17 @@ class CameraPipeline:
         self, task: FrameTask, stage: Stage, first: int, pictures: Sequence[Any], deadline_ns: int
     ) -> None:
         port = self.ports[self.ladders.runs(task, stage).index]
+        holds_frame = False
         if port.terms is not None:
             deadline_ns = self._latencies.until(stage.index, deadline_ns, time.monotonic_ns())
+            holds_frame = self.keep_pixels or task.needs_pixels_later()
         if stage.index in task.rescored:
             port = replace(port, options=task.rescored[stage.index].options(port.options))
         done = partial(self._inferred, task, stage, first)
         if stage.regions is not None:
             stage.regions.in_flight += len(pictures)
             done = partial(stage.regions.ended, len(pictures), done)
-        self._services.infer(port, pictures, deadline_ns, done, task.started_ns)
+        self._services.infer(port, pictures, deadline_ns, done, task.started_ns, holds_frame)
 
     def _job_deadline(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
         """Returns the earliest deadline after *after_ns* among the applications that need this

@@ -40,6 +40,7 @@ class PipelineServices(Protocol):
         deadline_ns: int,
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
+        holds_frame: bool = False,
     ) -> None: ...
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None: ...

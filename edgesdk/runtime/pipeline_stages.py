@@ -415,6 +415,10 @@ class FrameTask:
         """Returns whether stage *index* has finished, with or without a value."""
         return index in self.values and self.values[index] is not Mark.RUNNING
 
+    def needs_pixels_later(self) -> bool:
+        """Returns whether a stage that reads the frame still waits for another of its inputs."""
+        return any(s.takes_frames and not all(map(self.settled, s.inputs)) for s in self.stages)
+
     def running(self) -> bool:
         """Returns whether any stage of this frame is still running or queued."""
         return any(value is Mark.RUNNING for value in self.values.values())

@@ -198,6 +198,7 @@ class Terms:
             matters more than just meeting the deadline.
         queue: Where its requests wait while no peer can run them; None if they always need a
             reservation.
+        queued_frames: The camera's ``queue``, for which its ring has slots.
     """
 
     camera: str
@@ -209,6 +210,7 @@ class Terms:
     exact: bool = False
     interactive: bool = False
     queue: LocalQueue | None = field(default=None, compare=False)
+    queued_frames: int = 1
 
 
 def _never() -> bool:
@@ -228,6 +230,7 @@ class Request:
         terms: Set if the request can be offloaded.
         origin: The requesting node's name, if that is a peer.
         exact: Its values must not depend on other requests in the batch.
+        holds_frame: Its frame stays in the ring until it has ended, for later stages or previews.
         ended: Its first outcome has been settled.
         whole: The request of which this one is a part.
         abandoned: Returns True once the result is no longer needed. The request is then dropped
@@ -252,6 +255,7 @@ class Request:
     abandoned: Callable[[], bool] = _never
     looked_at: bool = False
     prepared: PreparedInputs | None = None
+    holds_frame: bool = False
 
 
 def runnable_of(request: Request) -> Runnable:

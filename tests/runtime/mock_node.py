@@ -77,7 +77,7 @@ class MockNode:
     def outputs(self, app):
         return [(r.record.sequence, r.record.state, r.record.outputs) for r in self.results[app]]
 
-    def infer(self, port, pictures, deadline_ns, done, captured_ns=0):
+    def infer(self, port, pictures, deadline_ns, done, captured_ns=0, holds_frame=False):
         self.pending.append(Request(0, port.model, pictures, deadline_ns, done))
 
     def provenance(self, stage, camera):

@@ -68,7 +68,7 @@ class Hands:
     calls: deque[tuple[Callable[[], Any], Callable[[Outcome], None]]] = field(default_factory=deque)
     observed_frames: int = 0
 
-    def infer(self, port: Port, pictures: Any, deadline_ns: int, done: Any, _: int) -> None:
+    def infer(self, port: Port, pictures: Any, deadline_ns: int, done: Any, *_: Any) -> None:
         request = Request(port.stream, port.model, pictures, deadline_ns, done)
         self.requests.append((request, done))
 
