@@ -177,20 +177,41 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[str, ...] = ()
 
 
+class PeerView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds what became of the frame groups that a node offered to one peer, since it started.
+
+    Attributes:
+        sent: The groups that the peer accepted and was sent.
+        refusals: The offers that it did not accept, by reason.
+        failures: The accepted groups that came back without results, by reason.
+        passed_over: Why the last group was not offered to it, if it was not.
+    """
+
+    node: str
+    sent: int = 0
+    refusals: Mapping[str, int] = {}
+    failures: Mapping[str, int] = {}
+    passed_over: str = ""
+
+
 class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the state of a node's cluster certificate and identity.
+    """Holds the state of a node's cluster certificate, identity and offloading.
 
     Attributes:
         expires: When the certificate expires, as Unix time; 0 if its bundle is damaged.
         valid: False while it is expired, revoked or not yet valid, which stops cluster traffic.
         duplicate: Whether two machines use the identity of this node or of a peer.
         warnings: What needs an administrator, each with its remedy.
+        peers: The connected peers.
+        link_bps: The rate of the node's link to them in bits per second; 0 outside a cluster.
     """
 
     expires: float = 0.0
     valid: bool = False
     duplicate: bool = False
     warnings: tuple[str, ...] = ()
+    peers: tuple[PeerView, ...] = ()
+    link_bps: float = 0.0
 
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):

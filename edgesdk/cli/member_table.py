@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -89,15 +90,19 @@ class _Members:
 
 
 def links_table(members: Sequence[MemberStatus]) -> RenderableType:
-    """Renders one row per connection between nodes, with its latency and state."""
+    """Renders one row per connection between nodes, with its latency and state, and below the
+    table why offloads came to nothing."""
     table = Table(box=None, header_style="bold", pad_edge=False)
     for name in ("from", "to", "address"):
         table.add_column(name, no_wrap=True)
     for name in ("round trip", "wire", "sent", "failed"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("state", no_wrap=True)
+    explanations = []
     for member in members:
         for link in member.links:
+            if reasons := _reasons(link):
+                explanations.append(Text(f"{member.node} to {link.node}: {reasons}"))
             table.add_row(
                 member.node,
                 link.node,
@@ -108,7 +113,20 @@ def links_table(members: Sequence[MemberStatus]) -> RenderableType:
                 str(link.failed),
                 _state(link),
             )
-    return Group(table) if table.rows else Text("no connections between nodes", style="dim")
+    if not table.rows:
+        return Text("no connections between nodes", style="dim")
+    return Group(table, *explanations)
+
+
+def _reasons(link: LinkStatus) -> str:
+    parts = []
+    for name, counts in (("refused", link.refusals), ("failed", link.failures)):
+        if counts:
+            each = ", ".join(f"{reason} {n}" for reason, n in Counter(counts).most_common())
+            parts.append(f"{name} {sum(counts.values())} ({each})")
+    if link.passed_over:
+        parts.append(f"passed over ({link.passed_over})")
+    return "; ".join(parts)
 
 
 def _state(link: LinkStatus) -> Text:

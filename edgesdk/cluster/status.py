@@ -63,6 +63,10 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
     on offers, and *wire_ms* is the transfer time of a group and its response; both are None until
     measured. *sent* and *failed* count the groups sent to it. *misbehaved* counts its offences
     (malformed messages or floods), and *left_out* is true while it is banned for them.
+
+    *refusals* counts the offers that it did not accept, and *failures* the *failed* groups, both by
+    reason. *passed_over* is the reason why the last group was not offered to it, if any.
+    docs/cluster.md explains the reasons.
     """
 
     node: str
@@ -79,6 +83,9 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
     failed: Count = 0
     misbehaved: Count = 0
     left_out: bool = False
+    refusals: dict[str, Count] = {}
+    failures: dict[str, Count] = {}
+    passed_over: str = ""
 
 
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,7 +144,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     may deploy programs to it. *control_bytes* counts messages in both directions since the start,
     including protocol overhead. *goodput* is ok / (passed - open), or None if no frame has ended.
     *health* is the state of each application's own code. *warnings* concern certificates, clocks
-    and duplicate identities.
+    and duplicate identities. *link_mbps* is the rate of its network link, in Mbit/s.
     """
 
     schema: Literal[1] = 1
@@ -166,6 +173,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     refused_messages: Count = 0
     health: dict[str, ApplicationHealth] = {}
     warnings: list[str] = []
+    link_mbps: float | None = None
 
 
 class SilentMember(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from edgesdk.snapshot import HistogramView, NodeSnapshot
+from edgesdk.snapshot import HistogramView, NodeSnapshot, PeerView
 
 STEP_S = 5
 SAMPLES = 3600 // STEP_S
@@ -41,6 +41,7 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
         dropped: Frames per second that were dropped or failed.
         executed: Inference requests per second that ran on this node, its peers' included.
         offloaded: Frame groups per second sent to each peer in the last minute.
+        peers: What became of the offers to each peer since the node started.
     """
 
     node: str = ""
@@ -50,6 +51,7 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
     executed: Series = []
     offloaded: dict[str, float] = {}
     cameras: list[CameraActivity] = []
+    peers: list[PeerView] = []
 
 
 class _Sample(NamedTuple):
@@ -131,4 +133,5 @@ class ActivityLog:
                 )
                 for name, c in now.cameras.items()
             ],
+            peers=[] if now.membership is None else list(now.membership.peers),
         )

@@ -230,6 +230,16 @@ def _membership(now: MembershipView) -> Iterator[Metric]:
     yield _gauge("certificate_valid", what, [], [((), now.valid)])
     what = "1 while two machines use the identity of this node or of a peer."
     yield _gauge("duplicate_identity", what, [], [((), now.duplicate)])
+    what = "Rate of this node's link to its peers, measured or read from the interface."
+    yield _gauge("link_bits_per_second", what, [], [((), now.link_bps)])
+    sent = (((peer.node,), peer.sent) for peer in now.peers)
+    yield _counter("offloads_sent", "Frame groups sent to the peer.", ["peer"], sent)
+    labels = ["peer", "reason"]
+    refused = (((p.node, reason), n) for p in now.peers for reason, n in p.refusals.items())
+    yield _counter("offloads_refused", "Offers that the peer did not accept.", labels, refused)
+    failed = (((p.node, reason), n) for p in now.peers for reason, n in p.failures.items())
+    what = "Frame groups that the peer accepted, but that came back without results."
+    yield _counter("offloads_failed", what, labels, failed)
 
 
 def _pool(now: PoolView) -> Iterator[Metric]:

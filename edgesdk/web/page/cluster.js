@@ -56,6 +56,26 @@ function showOffloading() {
   document.querySelector("#flow > p").hidden = showFlow(document.querySelector("#flow svg"), nodes) > 0;
 }
 
+function byReason(counts) {
+  const commonestFirst = Object.entries(counts).sort((a, b) => b[1] - a[1]);
+  return commonestFirst.map(([reason, count]) => `${reason} ${number.format(count)}`).join(", ");
+}
+
+function showOffers() {
+  const rows = [];
+  for (const { node, peers } of nodes) {
+    for (const peer of peers) {
+      const reasons = [byReason(peer.refusals), byReason(peer.failures), peer.passed_over];
+      if (!reasons.some(Boolean)) continue;
+      const row = element("tr");
+      row.append(...[node, peer.node, number.format(peer.sent), ...reasons].map((text) => element("td", "", text || "–")));
+      rows.push(row);
+    }
+  }
+  document.querySelector("#offers tbody").replaceChildren(...rows);
+  document.getElementById("offers").hidden = rows.length === 0;
+}
+
 function showStatus(text, tone) {
   Object.assign(document.getElementById("status"), { textContent: text, className: `pill ${tone}` });
 }
@@ -70,6 +90,7 @@ function show(activity) {
   showAbsent(activity.absent);
   for (const chart of charts) chart.show(nodes, activity.step_seconds);
   showOffloading();
+  showOffers();
   showCameras();
 }
 
