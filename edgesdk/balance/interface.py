@@ -39,6 +39,12 @@ class FrameGroup:
     """The client waits for the result before its next request, so the group should finish as early
     as possible, not merely by its deadline.
     """
+    stream: int = 0
+    """Identifies its camera and operator. Under overload, a newer frame of the stream takes the
+    place of one that waits. 0 if no other frame can."""
+    hold_ns: int = 0
+    """If not 0, its camera loses frames when results take longer than this, because the pixels are
+    needed afterwards. It is then offered to peers instead of waiting as long here."""
 
 
 class LocalScheduler(Protocol):
@@ -109,6 +115,19 @@ class LocalScheduler(Protocol):
     def slots(self) -> int:
         """Returns how many models fit at one time."""
 
+    def held_bytes(self, sender: int) -> tuple[int, int]:
+        """Returns the bytes of the peers' groups that wait or run here: *sender*'s, and all."""
+        return 0, 0
+
+
+def fits_buffer(size: int, own: int, total: int, capacity: int) -> bool:
+    """Returns whether a peer that has *own* of the *total* bytes in a buffer may add *size*.
+
+    To prevent starvation, a peer may use only as much as remains free for the others (dynamic
+    thresholds: A. K. Choudhury and E. L. Hahne, IEEE/ACM Transactions on Networking 6(2), 1998).
+    """
+    return own + size <= capacity - total - size
+
 
 def key_of(model: int) -> int:
     """Returns the u16 that stands for *model* in digests; two models may share one."""
@@ -135,7 +154,8 @@ class SendMessage:
 class SendGroup:
     """Action: send the data of *group* to *peer* with *token*.
 
-    Then call :meth:`Balancer.group_finished` or :meth:`Balancer.group_failed`.
+    Call :meth:`Balancer.group_ready` once the data is encoded, and after sending it
+    :meth:`Balancer.group_finished` or :meth:`Balancer.group_failed`.
     """
 
     group: FrameGroup
@@ -153,11 +173,16 @@ class CancelGroup:
 
     group: FrameGroup
     peer: int
+    reason: str = "overdue"
+    """Its results are ``overdue``, the peer has ``left``, or this node ``delayed`` the data."""
 
 
 @dataclass(slots=True)
 class DropGroup:
-    """Action: record *group* as dropped. *reason* is ``deadline``: no node could meet it."""
+    """Action: record *group* as dropped.
+
+    *reason* is ``deadline`` (no node could meet it) or ``queue`` (a newer frame took its place).
+    """
 
     group: FrameGroup
     reason: str
@@ -195,6 +220,9 @@ Action = (
     | EvictModel
     | ConnectPeer
 )
+
+MAX_CALLS = 256
+"""Groups in flight to one peer. A scheduler holds no more reservations."""
 
 GROUP_MAX = 8
 """Frames of the largest group."""

@@ -1,8 +1,9 @@
 """The cluster transport: all traffic between nodes uses one TCP port with mutual TLS 1.3.
 
-Balancer messages use one persistent connection per peer (``transport_peers``). Frame groups and
-requests are calls on additional connections (``transport_client``, ``transport_server``).
-``transport_connection`` defines the hello exchange and the framing.
+Balancer messages use one persistent connection per peer (``transport_peers``). All frame groups
+for a peer share a second one (``transport_client``), and requests open their own
+(``transport_requests``); ``transport_server`` serves both. ``transport_connection`` defines the
+hello exchange, and ``transport_frames`` the framing.
 """
 
 from __future__ import annotations
@@ -19,17 +20,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.tls import TlsContexts
-from edgesdk.cluster.transport_client import (
-    Addressee,
-    CallClient,
-    CallFailure,
-    GroupCall,
-    NodeClient,
-    Reply,
-    request,
-)
+from edgesdk.cluster.transport_call import CallFailure, GroupCall, Reply
+from edgesdk.cluster.transport_client import Addressee, CallClient
 from edgesdk.cluster.transport_connection import (
     CALLS,
     MAX_MESSAGE,
@@ -41,8 +36,10 @@ from edgesdk.cluster.transport_connection import (
 )
 from edgesdk.cluster.transport_dialer import DialFailure
 from edgesdk.cluster.transport_listener import Listener
+from edgesdk.cluster.transport_loop import SocketLoop
 from edgesdk.cluster.transport_peer_state import Peer, TransportLimits
 from edgesdk.cluster.transport_peers import PeerLinks
+from edgesdk.cluster.transport_requests import NodeClient, request
 from edgesdk.cluster.transport_server import (
     BOTH_ROLES,
     Caller,
@@ -97,8 +94,8 @@ class Transport:
 
     The other callbacks handle calls:
 
-    * arrived(group): a frame group arrived. It is called on the connection's thread, which may
-      decode it. The group ends with its ``reply`` or ``fail``, or at its deadline.
+    * arrived(group): a frame group arrived. It is called on the connection's thread, and delays
+      that peer's next groups. The group ends with its ``reply`` or ``fail``, or at its deadline.
     * known(number, token): called before a group is read, to check that node's token.
     * handlers: request handlers by verb. ``who``, ``revoke`` and ``revocations`` are built in.
 
@@ -145,9 +142,16 @@ class Transport:
             "revocations": Handler(lambda caller, body: credentials.revocations.der, BOTH_ROLES),
         }
         self._server = CallServer({**own, **(handlers or {})}, arrived=arrived, known=known)
-        self._links = PeerLinks(
+        loop = SocketLoop()
+        self._client = CallClient(
+            loop,
+            connect=self._connect,
+            tell_cancelled=lambda node_id, token: self._links.tell_cancelled(node_id, token),
+        )
+        self._links: PeerLinks = PeerLinks(
             credentials,
             self.address,
+            loop=loop,
             contexts=contexts,
             hello=partial(self._hello, MESSAGES),
             source=self._source,
@@ -158,14 +162,15 @@ class Transport:
             timer=timer,
             cancelled=self._server.cancel,
             outdated=self._fetch_soon,
+            tick=self._client.expire,
         )
-        self._client = CallClient(connect=self._connect, tell_cancelled=self._links.tell_cancelled)
         links, client = self._links, self._client
         self.reach, self.send, self.wake = links.reach, links.send, links.wake
         self.peers, self.failures = links.peers, links.failures
         self.redial, self.duplicates = links.redial, links.duplicates.found
         self.deliver, self.prepare = client.deliver, client.prepare
-        self.connected, self.held = client.connected, self._server.held
+        self.connected, self.connections = client.connected, client.connections
+        self.held, self.held_bytes = self._server.held, self._server.held_bytes
         credentials.revocations.subscribe(self._revoked)
 
     def start(self) -> None:
@@ -243,9 +248,9 @@ class Transport:
         return found
 
     def _hello(self, kind: int) -> Hello:
-        number = self.credentials.revocations.number
+        number, port = self.credentials.revocations.number, self.address[1]
         return Hello(
-            PROTOCOL, kind, self._incarnation, number, self.address[1], self._site, self._version
+            PROTOCOL, kind, self._incarnation, number, port, self._site, self._version, MAX_CALLS
         )
 
     def _connect(self, to: Addressee, deadline: float) -> SecureConnection:

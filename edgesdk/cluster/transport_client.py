@@ -1,97 +1,53 @@
-"""The client side of the transport: sends frame groups to peers and requests to any node."""
+"""Sends frame groups to peers, and reads their answers on the transport's thread.
+
+All groups for a peer share one connection, so the number of calls in flight costs no threads. A
+peer of release 7956fbe8 or earlier takes one call at a time on a connection, and gets several.
+"""
 
 from __future__ import annotations
 
 import ctypes
-import logging
+import selectors
 import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from functools import partial
+from typing import Protocol
 
-import msgspec
-
+from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.cluster.codec_pictures import (
     MAX_GROUP_BYTES,
     MAX_REPLY_BYTES,
     TOKEN_BYTES,
     GroupHeader,
 )
-from edgesdk.cluster.pki import CertificateSubject, Credentials
-from edgesdk.cluster.tls import TlsContexts
-from edgesdk.cluster.transport_connection import (
-    CALLS,
-    NO_TOKEN,
-    PROTOCOL,
-    Address,
-    CallHeader,
-    Hello,
-    SecureConnection,
-    explained,
-    read_answer,
-    write_frame,
-)
-from edgesdk.errors import Cause, MalformedMessage, PeerError
+from edgesdk.cluster.transport_call import CallFailure, GroupCall, Reason, Reply
+from edgesdk.cluster.transport_connection import RECORD_BYTES, Address, SecureConnection
+from edgesdk.cluster.transport_frames import take_answer
+from edgesdk.cluster.transport_loop import SocketLoop
+from edgesdk.cluster.transport_stream import CallStream
+from edgesdk.errors import MalformedMessage, PeerError
 
-log = logging.getLogger(__name__)
-
-MAX_ANSWER_BYTES = 16 << 20
-_CONNECTIONS_A_PEER = 4
-_QUEUED, _QUEUED_BYTES = 64, 24 << 20
+# A peer that takes one call at a time allows a node eight connections; requests need some of them.
+_SERIAL_CONNECTIONS = 6
+_QUEUED_BYTES = 24 << 20
 _IDLE_SECONDS = 60.0
-_STAY_SECONDS = 0.02  # an idle thread uses more memory than a connection, and starts in 0.3 ms
-# A few senders stay for longer, so that a steady stream does not start a thread per frame.
-_STEADY_SENDERS, _STEADY_SECONDS = 8, 1.0
 _M_ARENA_MAX = -8  # malloc.h
 _DIAL_SECONDS = 1.0
 # After a failed dial, calls fail with the same cause for this long, so a dead peer costs one dial
 # per period.
 _RETRY_NS = 100_000_000
 # A slightly late response does not cost the connection.
-_GRACE_SECONDS = 0.1
-
-Reason = Literal[
-    "cancelled",  # by the caller
-    "deadline",  # the deadline passed before a response, locally or on the peer
-    "unreachable",  # no connection to the peer's address
-    "certificate",  # TLS failed; the message names the certificate and the cause
-    "identity",  # a different node is at the peer's address
-    "lost",  # the connection broke with the call in flight
-    "overflow",  # the send queue for this peer is full
-    "busy",  # the peer's receive buffer is full
-    "token",  # the peer has no reservation for this token
-    "failed",  # the peer could not run it
-    "unsendable",  # the peer ran it, but the values cannot be sent
-    "malformed",  # the peer could not parse it, or its response is malformed
-    "closed",  # this node, or the peer, is closing
-]
-_PEERS_REASONS = {"busy", "token", "deadline", "failed", "unsendable", "malformed", "closed"}
+_GRACE_NS = 100_000_000
+_RECORDS_AT_ONCE = 64  # so that a long answer does not delay the balancer's messages
 _NO_WAY = {"unreachable", "silent", "not listening", "protocol", "refused"}
 
 
-@dataclass(frozen=True, slots=True)
-class Reply:
-    """A peer's response to a frame group.
-
-    *wire_ns* is the round-trip time minus the processing time reported by the peer. It covers
-    queueing, transfer and encoding in both directions.
-    """
-
-    body: bytes
-    provenance: bytes
-    wire_ns: int
-    held_ns: int
-
-
-@dataclass(frozen=True, slots=True)
-class CallFailure:
-    """The reason a call failed. If *sent* is true, the peer may have received and run the group."""
-
-    reason: Reason
-    message: str
-    sent: bool
+def call_limit(calls: int) -> int:
+    """Returns how many groups can be in flight to a peer that accepts *calls* per connection."""
+    return min(calls, MAX_CALLS) if calls > 1 else _SERIAL_CONNECTIONS
 
 
 class Addressee(Protocol):
@@ -103,67 +59,15 @@ class Addressee(Protocol):
     def address(self) -> Address: ...
 
 
-class GroupCall:
-    """A frame group in flight to a peer. The call ends exactly once. Thread-safe."""
+@dataclass(eq=False, slots=True)
+class _Link:
+    """A connection to a peer, with the calls on it that are unanswered, even if they have ended."""
 
-    def __init__(
-        self,
-        client: CallClient,
-        node_id: str,
-        token: bytes,
-        header: GroupHeader,
-        parts: Sequence[bytes],
-        time_left_ns: int,
-        done: Callable[[Reply | CallFailure], None],
-    ) -> None:
-        self.handed_ns = time.monotonic_ns()
-        self.deadline_ns = self.handed_ns + time_left_ns
-        self.node_id, self.token, self.header = node_id, token, header
-        self.payload_bytes = sum(map(len, parts))
-        self.over = False
-        self._parts: Sequence[bytes] = parts
-        self._connection: SecureConnection | None = None
-        self._client, self._done = client, done
-        self._lock = threading.Lock()
-
-    def cancel(self) -> None:
-        """Ends the call as ``cancelled`` and notifies the peer. No effect if it has ended."""
-        if self.over:
-            return
-        self.fail("cancelled", "cancelled")
-        # Notify after ending the call, so that aborting the connection is not reported as ``lost``.
-        told = self._connection is None or self._client.tell_cancelled(self.node_id, self.token)
-        if self._connection is not None and not told:
-            self._connection.abort()
-
-    def expire(self) -> None:
-        self.fail("deadline", f"no response from {self.node_id} before the deadline")
-
-    def fail(self, reason: Reason, message: str) -> None:
-        """Ends the call without a response. No effect if it has ended."""
-        self.end(CallFailure(reason, message, self._connection is not None))
-
-    def begin(self, connection: SecureConnection) -> Sequence[bytes] | None:
-        """Assigns the call to *connection* and returns its parts, or None if it has ended."""
-        if time.monotonic_ns() >= self.deadline_ns:
-            self.expire()
-        with self._lock:
-            if self.over:
-                return None
-            self._connection = connection
-            return self._parts
-
-    def end(self, outcome: Reply | CallFailure) -> None:
-        with self._lock:
-            if self.over:
-                return
-            self.over = True
-            self._parts = ()
-        self._client.ended(self, outcome)
-        try:
-            self._done(outcome)
-        except Exception:
-            log.exception("the outcome handler of a frame group failed")
+    stream: CallStream
+    capacity: int
+    calls: dict[bytes, GroupCall] = field(default_factory=dict)  # by token
+    received: bytearray = field(default_factory=bytearray)
+    heard_ns: int = 0
 
 
 @dataclass(eq=False, slots=True)
@@ -172,39 +76,37 @@ class _PeerCalls:
 
     node_id: str
     address: Address
-    news: threading.Condition
     waiting: deque[GroupCall] = field(default_factory=deque)
-    connections: set[SecureConnection] = field(default_factory=set)
-    idle: list[SecureConnection] = field(default_factory=list)  # the connections without a worker
-    workers: int = 0  # sender threads, one per connection in use
-    free: int = 0  # workers that are waiting for a call
+    links: list[_Link] = field(default_factory=list)
+    dialling: int = 0
     gone: bool = False
     failure: tuple[Reason, str] = ("unreachable", "")
     retry_ns: int = 0
 
 
 class CallClient:
-    """Sends frame groups to peers, using up to four connections per peer. Thread-safe.
+    """Sends frame groups to peers. Thread-safe.
 
+    loop: reads the answers, and must call :meth:`expire` regularly.
     connect: opens a connection to a peer, or raises PeerError.
     tell_cancelled: sends the peer a cancel message for a token. Returns False if it could not.
     """
 
     def __init__(
         self,
+        loop: SocketLoop,
         *,
         connect: Callable[[Addressee, float], SecureConnection],
         tell_cancelled: Callable[[str, bytes], bool],
     ) -> None:
-        self.tell_cancelled = tell_cancelled
-        self._connect = connect
+        self._loop, self._connect, self._tell_cancelled = loop, connect, tell_cancelled
         self._lock = threading.Lock()
         self._peers: dict[str, _PeerCalls] = {}
-        self._open: set[GroupCall] = set()
+        self._links: dict[_Link, _PeerCalls] = {}  # including those of forgotten peers
         self._counts: Counter[str] = Counter()
-        self._senders = 0
+        self._record = memoryview(bytearray(RECORD_BYTES))
         self._closed = False
-        # There is one thread per peer, and each would retain about 130 KB in its own malloc arena.
+        # Each caller has a thread on this node, which would retain about 130 KB in its own arena.
         if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
             mallopt(_M_ARENA_MAX, 2)
 
@@ -223,8 +125,8 @@ class CallClient:
         *parts* has one entry per image, with the sizes in *header*. *done* is called exactly once,
         on any thread and possibly before this method returns. It must not block.
 
-        A call queued behind a stuck one may end after its deadline; cancel it if that matters.
-        After a failure with *sent* true, the peer may still have run the group.
+        A call to a silent peer may end 0.35 s after its deadline; cancel it if that matters. After
+        a failure with *sent* true, the peer may still have run the group.
 
         Raises ValueError if the token, header and parts are inconsistent.
         """
@@ -232,7 +134,10 @@ class CallClient:
             raise ValueError(f"a token must have {TOKEN_BYTES} bytes, not {len(token)}")
         if [len(part) for part in parts] != header.sizes:
             raise ValueError("the part sizes do not match the header")
-        call = GroupCall(self, to.node_id, token, header, parts, time_left_ns, done)
+        ended = partial(self._ended, done)
+        call = GroupCall(
+            to.node_id, token, header, parts, time_left_ns, done=ended, cancelled=self._cancelled
+        )
         known = self._peers.get(to.node_id)
         if known is not None and known.address != to.address:
             self.forget(to.node_id, "has moved")
@@ -246,14 +151,17 @@ class CallClient:
         """Opens a call connection to a peer in the background, unless one exists."""
         with self._lock:
             peer = self._calls_to(to)
-            if not (self._closed or peer.connections or peer.workers) and (
-                time.monotonic_ns() >= peer.retry_ns
-            ):
-                self._start_worker(peer)
+            is_unconnected = not (self._closed or peer.links or peer.dialling)
+            if is_unconnected and time.monotonic_ns() >= peer.retry_ns:
+                self._dial(peer)
 
     def connected(self) -> list[str]:
         with self._lock:
-            return [peer.node_id for peer in self._peers.values() if peer.connections]
+            return [peer.node_id for peer in self._peers.values() if peer.links]
+
+    def connections(self) -> list[SecureConnection]:
+        with self._lock:
+            return [link.stream.connection for link in self._links]
 
     def forget(self, node_id: str, why: str = "has left the cluster") -> None:
         """Closes the connections to a peer; calls in flight end as ``lost``."""
@@ -262,37 +170,66 @@ class CallClient:
             if peer is None:
                 return
             peer.gone = True
-            for connection in peer.connections:
-                connection.abort()
-            for connection in peer.idle:
-                connection.close()
-            peer.news.notify_all()
+            for link in peer.links:
+                link.stream.connection.abort()
         self._fail_waiting(peer, "unreachable", f"{node_id} {why}")
 
     def disconnect(self, condition: Callable[[SecureConnection], bool]) -> None:
         with self._lock:
-            found = [c for peer in self._peers.values() for c in peer.connections if condition(c)]
-        for connection in found:
-            connection.abort()
+            for link in self._links:
+                if condition(link.stream.connection):
+                    link.stream.connection.abort()
+
+    def expire(self, now_ns: int) -> None:
+        """Ends the calls whose deadline has passed, and closes silent and unused connections."""
+        expired: list[GroupCall] = []
+        with self._lock:
+            for peer in self._peers.values():
+                expired += [call for call in peer.waiting if call.deadline_ns <= now_ns]
+                peer.waiting = deque(call for call in peer.waiting if call.deadline_ns > now_ns)
+            for link in self._links:
+                late = [c for c in link.calls.values() if c.deadline_ns + _GRACE_NS <= now_ns]
+                expired += late
+                # A peer answers every call by its deadline. If it does not, TCP may be backing off
+                # after an outage, from which a new connection recovers sooner.
+                is_stuck = any(link.heard_ns < call.deadline_ns for call in late)
+                unused_seconds = now_ns / 1e9 - link.stream.connection.used
+                if is_stuck or (not link.calls and unused_seconds > _IDLE_SECONDS):
+                    link.stream.connection.abort()
+        for call in expired:
+            call.expire()
 
     def close(self) -> None:
-        """Ends all calls as ``closed`` and closes all connections."""
+        """Ends all calls as ``closed`` and closes all connections. The loop must have stopped."""
         with self._lock:
             self._closed = True
-            in_flight, peers = list(self._open), list(self._peers)
-        for call in in_flight:
+            links, peers = list(self._links), list(self._peers.values())
+            calls = [call for link in links for call in link.calls.values()]
+            self._links, self._peers = {}, {}
+        for call in calls:
             call.fail("closed", "this node is closing")
-        for node_id in peers:
-            self.forget(node_id)
+        for peer in peers:
+            self._fail_waiting(peer, "closed", "this node is closing")
+        for link in links:
+            link.stream.close()
 
     def counters(self) -> Mapping[str, int]:
         with self._lock:
             return dict(self._counts)
 
-    def ended(self, call: GroupCall, outcome: Reply | CallFailure) -> None:
+    def _ended(
+        self, done: Callable[[Reply | CallFailure], None], outcome: Reply | CallFailure
+    ) -> None:
         with self._lock:
-            self._open.discard(call)
             self._counts["answered" if isinstance(outcome, Reply) else outcome.reason] += 1
+        done(outcome)
+
+    def _cancelled(self, call: GroupCall) -> None:
+        if call.sent and not self._tell_cancelled(call.node_id, call.token):
+            with self._lock:
+                for link in self._links:
+                    if call.token in link.calls and all(c.over for c in link.calls.values()):
+                        link.stream.connection.abort()
 
     def _enqueue(self, to: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
         """Queues *call* for its peer, or returns the reason for refusing it. Requires the lock."""
@@ -301,73 +238,54 @@ class CallClient:
             return "closed", "this node is closing"
         if size > MAX_GROUP_BYTES:
             return "overflow", f"a group of {size} bytes exceeds the limit of {MAX_GROUP_BYTES}"
-        self._open.add(call)
         peer = self._calls_to(to)
-        waiting_bytes = sum(other.payload_bytes for other in peer.waiting)
-        if peer.waiting and (len(peer.waiting) >= _QUEUED or waiting_bytes + size > _QUEUED_BYTES):
+        waiting_bytes = sum(other.payload_bytes for other in peer.waiting if not other.over)
+        if len(peer.waiting) >= MAX_CALLS or waiting_bytes + size > _QUEUED_BYTES:
             return "overflow", f"the send queue for {to.node_id} is full"
+        if any(call.token in link.calls for link in peer.links):
+            return "token", f"a group with this token is already in flight to {to.node_id}"
         if call.handed_ns < peer.retry_ns:
             return peer.failure
         peer.waiting.append(call)
-        if len(peer.waiting) <= peer.free:
-            peer.news.notify()
-        elif peer.workers < _CONNECTIONS_A_PEER:
-            self._start_worker(peer)
+        self._write_waiting(peer)
         return None
 
     def _calls_to(self, to: Addressee) -> _PeerCalls:
         peer = self._peers.get(to.node_id)
         if peer is None:
-            news = threading.Condition(self._lock)
-            peer = self._peers[to.node_id] = _PeerCalls(to.node_id, to.address, news)
+            peer = self._peers[to.node_id] = _PeerCalls(to.node_id, to.address)
         return peer
 
     def _fail_waiting(self, peer: _PeerCalls, reason: Reason, message: str) -> None:
         with self._lock:
-            waiting = list(peer.waiting)
-            peer.waiting.clear()
+            waiting, peer.waiting = peer.waiting, deque()
         for call in waiting:
             call.fail(reason, message)
 
-    def _start_worker(self, peer: _PeerCalls) -> None:
-        peer.workers += 1
-        self._senders += 1
-        threading.Thread(target=self._work, args=(peer,), name="cluster-call", daemon=True).start()
+    def _write_waiting(self, peer: _PeerCalls) -> None:
+        """Writes queued calls while a connection takes them, or dials. Requires the lock."""
+        for link in peer.links:
+            while peer.waiting and len(link.calls) < link.capacity and not link.stream.unsent_bytes:
+                call, now_ns = peer.waiting.popleft(), time.monotonic_ns()
+                if call.deadline_ns <= now_ns:
+                    self._loop.post(call.expire)
+                elif (frame := call.begin(now_ns)) is not None:
+                    link.calls[call.token] = call
+                    link.stream.connection.used = now_ns / 1e9
+                    self._counts["sent"] += 1
+                    self._counts["bytes"] += call.payload_bytes
+                    if not link.stream.write(frame):
+                        self._loop.post(self._watch, link)
+        most = _SERIAL_CONNECTIONS if peer.links and peer.links[0].capacity == 1 else 1
+        while peer.dialling < min(len(peer.waiting), most - len(peer.links)):
+            self._dial(peer)
 
-    def _work(self, peer: _PeerCalls) -> None:
-        """Sends queued calls over one connection, then returns it to the idle pool."""
-        connection = self._connection(peer)
-        if connection is not None:
-            while (call := self._next(peer, connection)) is not None:
-                if not self._send(peer, call, connection):
-                    connection.close()
-                    break
-                del call  # free its large payload before waiting
-        with self._lock:
-            peer.workers -= 1
-            self._senders -= 1
-            if connection is not None:
-                peer.idle.append(connection)
-            if len(peer.waiting) > peer.free and peer.workers < _CONNECTIONS_A_PEER:
-                self._start_worker(peer)
-            oldest = time.monotonic() - _IDLE_SECONDS
-            for other in (peer, *self._peers.values()):
-                for unused in list(other.idle):
-                    if other.gone or unused.used < oldest or not unused.is_idle():
-                        other.idle.remove(unused)
-                        other.connections.discard(unused)
-                        unused.close()
+    def _dial(self, peer: _PeerCalls) -> None:
+        peer.dialling += 1
+        threading.Thread(target=self._open, args=(peer,), name="cluster-dial", daemon=True).start()
 
-    def _connection(self, peer: _PeerCalls) -> SecureConnection | None:
-        """Returns an idle connection, or opens a new one.
-
-        If dialing fails, the pending calls fail, and so do new calls for a short time. This limits
-        a dead peer to one dial per period.
-        """
-        with self._lock:
-            if peer.idle:
-                peer.free += 1
-                return peer.idle.pop()
+    def _open(self, peer: _PeerCalls) -> None:
+        """Opens a connection. If that fails, so do the waiting calls, and new ones for a while."""
         try:
             connection = self._connect(peer, time.monotonic() + _DIAL_SECONDS)
         except PeerError as error:
@@ -376,136 +294,69 @@ class CallClient:
                 reason = "identity"
             elif error.cause in _NO_WAY:
                 reason = "unreachable"
-            peer.failure = reason, str(error)
-            peer.retry_ns = time.monotonic_ns() + _RETRY_NS
-            self._fail_waiting(peer, *peer.failure)
-            return None
+            with self._lock:
+                peer.dialling -= 1
+                peer.failure, peer.retry_ns = (reason, str(error)), time.monotonic_ns() + _RETRY_NS
+            self._fail_waiting(peer, reason, str(error))
+            return
+        link = _Link(CallStream(connection), min(connection.hello.calls, MAX_CALLS))
         with self._lock:
+            peer.dialling -= 1
+            if self._closed or peer.gone:
+                connection.close()
+                return
             self._counts["connections"] += 1
-            peer.connections.add(connection)
-            peer.free += 1
-        return connection
+            self._links[link] = peer
+            peer.links.append(link)
+            self._loop.post(self._loop.add, link.stream.sock, partial(self._ready, link))
+            for call in peer.waiting:
+                call.held_up(time.monotonic_ns())
+            self._write_waiting(peer)
 
-    def _next(self, peer: _PeerCalls, connection: SecureConnection) -> GroupCall | None:
-        """Waits briefly for a call. Returns None on timeout or if the connection has closed."""
-        with self._lock:
-            few = self._senders <= _STEADY_SENDERS
-            seconds = _STEADY_SECONDS if few else _STAY_SECONDS
-            peer.news.wait_for(lambda: peer.waiting or peer.gone, seconds)
-            peer.free -= 1
-            return peer.waiting.popleft() if peer.waiting and connection.is_idle() else None
+    # The other methods run on the loop.
 
-    def _send(self, peer: _PeerCalls, call: GroupCall, connection: SecureConnection) -> bool:
-        """Sends *call*, waits for the response, and returns whether the connection is reusable."""
-        deadline = call.deadline_ns / 1e9
-        parts = call.begin(connection)
-        outcome: Reply | CallFailure | None = None
-        if parts is not None:
-            try:
+    def _watch(self, link: _Link) -> None:
+        if link in self._links:
+            self._loop.watch_writes(link.stream.sock, True)
+
+    def _ready(self, link: _Link, mask: int) -> None:
+        peer = self._links.get(link)
+        if peer is None:
+            return
+        if mask & selectors.EVENT_WRITE and link.stream.flush():
+            self._loop.watch_writes(link.stream.sock, False)
+        try:
+            if mask & selectors.EVENT_READ:
+                self._read_answers(link)
+        except MalformedMessage as error:
+            self._drop(link, "malformed", str(error))
+        except OSError as error:
+            self._drop(link, "lost", f"the connection to {peer.node_id} broke: {error}")
+        if peer.waiting:
+            with self._lock:
+                self._write_waiting(peer)
+
+    def _read_answers(self, link: _Link) -> None:
+        for _ in range(_RECORDS_AT_ONCE):
+            count = link.stream.receive(self._record)
+            link.received += self._record[:count]
+            link.heard_ns = time.monotonic_ns()
+            while (answer := take_answer(link.received, MAX_REPLY_BYTES)) is not None:
                 with self._lock:
-                    self._counts["sent"] += 1
-                    self._counts["bytes"] += call.payload_bytes
-                left_ns = max(0, call.deadline_ns - time.monotonic_ns())
-                header = CallHeader("group", call.header)
-                write_frame(connection, left_ns, call.token, header, parts, deadline)
-                del parts
-                outcome = _read_reply(connection, call, deadline + _GRACE_SECONDS)
-            except TimeoutError:
-                call.expire()
-                return False
-            except MalformedMessage as error:
-                call.fail("malformed", str(error))
-                return False
-            except OSError as error:
-                call.fail("lost", f"the connection to {peer.node_id} broke: {error}")
-                return False
+                    call = link.calls.pop(answer.token, None)
+                if call is None:
+                    raise MalformedMessage("a response belongs to no call")
+                call.answered(answer, link.heard_ns)
+            if count < RECORD_BYTES:  # the selector reports any further records
+                return
+
+    def _drop(self, link: _Link, reason: Reason, message: str) -> None:
         with self._lock:
-            peer.free += 1  # before call.end(), whose callback may submit the next call
-        if outcome is not None:
-            call.end(outcome)
-        return True
-
-
-def _read_reply(
-    connection: SecureConnection, call: GroupCall, deadline: float
-) -> Reply | CallFailure:
-    held_us, header, body = read_answer(connection, call.token, MAX_REPLY_BYTES, deadline)
-    if header.reason:
-        known: Any = header.reason if header.reason in _PEERS_REASONS else "failed"
-        return CallFailure(known, f"{call.node_id}: {header.message or header.reason}", sent=True)
-    took_ns = time.monotonic_ns() - call.handed_ns
-    held_ns = min(held_us * 1000, took_ns)
-    return Reply(body, header.provenance, took_ns - held_ns, held_ns)
-
-
-class NodeClient:
-    """A context manager for requests to one node over one connection. Not thread-safe.
-
-    *timeout* is in seconds and applies to connecting and to each request. *expected* is the id that
-    the node must have. Raises PeerError, whose cause identifies the connection problem or the
-    node's refusal.
-    """
-
-    def __init__(
-        self,
-        credentials: Credentials,
-        address: Address,
-        *,
-        timeout: float,
-        expected: str | None = None,
-    ) -> None:
-        self._timeout = timeout
-        self._connection = SecureConnection.connect(
-            TlsContexts(credentials),
-            address,
-            Hello(PROTOCOL, CALLS, 0, credentials.revocations.number, 0),
-            deadline=time.monotonic() + timeout,
-            expected=expected,
-        )
-
-    @property
-    def subject(self) -> CertificateSubject:
-        return self._connection.subject
-
-    @property
-    def version(self) -> str:
-        return self._connection.hello.version
-
-    def request(self, verb: str, body: Any = None) -> Any:
-        """Returns the node's response as msgpack-compatible values."""
-        connection, deadline = self._connection, time.monotonic() + self._timeout
-        data = msgspec.msgpack.encode(body)
-        with explained(connection.address):
-            left_ns = int(self._timeout * 1e9)
-            write_frame(connection, left_ns, NO_TOKEN, CallHeader(verb), [data], deadline)
-            _, header, answer = read_answer(connection, NO_TOKEN, MAX_ANSWER_BYTES, deadline)
-            if header.reason:
-                cause: Cause = "role" if header.reason == "role" else "refused"
-                raise PeerError(header.message, cause=cause)
-            try:
-                return msgspec.msgpack.decode(answer)
-            except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-                raise MalformedMessage(f"malformed response: {error}") from None
-
-    def close(self) -> None:
-        self._connection.close()
-
-    def __enter__(self) -> NodeClient:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-def request(
-    credentials: Credentials,
-    address: Address,
-    verb: str,
-    body: Any = None,
-    *,
-    timeout: float = 5.0,
-    expected: str | None = None,
-) -> Any:
-    """Makes one request to the node at *address*; see :class:`NodeClient`."""
-    with NodeClient(credentials, address, timeout=timeout, expected=expected) as client:
-        return client.request(verb, body)
+            peer = self._links.pop(link, None)
+            if peer is None:  # closed meanwhile
+                return
+            peer.links.remove(link)
+        self._loop.remove(link.stream.sock)
+        link.stream.close()
+        for call in link.calls.values():
+            call.fail(reason, message)

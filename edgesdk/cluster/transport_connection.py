@@ -1,13 +1,9 @@
-"""TLS connections between nodes, and their wire format.
+"""TLS connections between nodes.
 
 The listening side sends its hello first. In TLS 1.3 a client completes its handshake before the
 server has validated its certificate, so the client's first read returns either the hello or the
-rejection. A hello is a msgpack array with a two-byte length prefix.
-
-Calls and responses use the same framing: the header and payload lengths (u32 each), the header, and
-the payload. A header starts with a time in microseconds (u64: the caller's remaining time, or the
-peer's processing time) and the call's token (16 bytes), followed by a msgpack array. Elements that
-a newer version appends to any of these arrays are ignored.
+rejection. A hello is a msgpack array with a two-byte length prefix, to which newer versions
+may append elements.
 """
 
 from __future__ import annotations
@@ -17,13 +13,12 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
-from edgesdk.cluster.codec_pictures import MAX_HEADER_BYTES, TOKEN_BYTES, GroupHeader
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.tls import TlsContexts, authenticated, explain
 from edgesdk.errors import MalformedMessage, PeerError
@@ -43,28 +38,22 @@ RENEWAL = b"R"
 HANDSHAKE_SECONDS = 3.0
 MAX_MESSAGE = 4096
 """Bytes that one message has at most."""
+RECORD_BYTES = 16384
+"""Bytes that one TLS record has at most."""
 
 _MAX_HELLO = 1024
 _BUFFER = 1 << 16
-_RECORD = 16384  # bytes of a TLS record at most
 # Fields of Linux's struct tcp_info: bytes received, segments out and in, bytes sent. A segment has
 # 52 bytes of headers (IPv4, and TCP with timestamps).
 _TCP_INFO = struct.Struct("=128x Q II 56x Q")
 _SEGMENT_BYTES = 52
 _LENGTH = struct.Struct("!H")
-_LENGTHS = struct.Struct("!II")
-_FIXED = struct.Struct(f"!Q{TOKEN_BYTES}s")
-NO_TOKEN = bytes(TOKEN_BYTES)
-"""Used by requests, which need no token."""
-# Smaller calls are sent in one write, because copying costs less than another TLS record.
-_JOINED_BYTES = 1 << 16
 
 # How long a refused peer may take to read the reason before the socket is closed under it.
 _LINGER_SECONDS = 0.25
 _PIECE = 1 << 16
 
 _U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-_Header = TypeVar("_Header")
 _Text = Annotated[str, msgspec.Meta(max_length=64)]
 
 
@@ -75,6 +64,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     incarnation: a random number per process, which reveals a restart.
     revocations: the number of the sender's revocation list.
     port: the sender's listening port, or 0.
+    calls: how many frame groups may be in flight to the sender on one connection.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
@@ -84,30 +74,10 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     site: _Text = ""
     version: _Text = ""
+    calls: Annotated[int, msgspec.Meta(ge=1)] = 1
 
 
-class CallHeader(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a call: *verb* is the name of a request, or "group" for a frame group."""
-
-    verb: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
-    group: GroupHeader | None = None
-
-
-class AnswerHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The header of a response. *reason* is empty on success, or a code that *message* explains.
-
-    *provenance* describes what produced a group's values, packed by the node that ran it.
-    """
-
-    reason: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    message: Annotated[str, msgspec.Meta(max_length=1024)] = ""
-    provenance: Annotated[bytes, msgspec.Meta(max_length=4 << 10)] = b""
-
-
-_encoder = msgspec.msgpack.Encoder()
 _hellos = msgspec.msgpack.Decoder(Hello)
-_calls = msgspec.msgpack.Decoder(CallHeader)
-_answers = msgspec.msgpack.Decoder(AnswerHeader)
 
 
 @contextmanager
@@ -243,36 +213,10 @@ class SecureConnection:
         self.used = time.monotonic()
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
-    def read_into(self, room: memoryview, deadline: float) -> None:
-        got, size = 0, len(room)
-        while got < size:
-            self._allow(deadline)
-            count = self.sock.recv_into(room[got:])
-            if not count:
-                raise ConnectionResetError("the peer closed the connection")
-            got += count
-        self.used = time.monotonic()
-
-    def discard(self, count: int, deadline: float) -> None:
-        while count:
-            count -= len(self.read(min(count, _PIECE), deadline))
-
     def write(self, data: bytes | memoryview, deadline: float) -> None:
         self._allow(deadline)
         self.sock.sendall(data)
         self.used = time.monotonic()
-
-    def is_idle(self) -> bool:
-        """Returns whether the connection is open and has no unread data."""
-        try:
-            self.sock.setblocking(False)
-            # Bypass OpenSSL, which would consume the data.
-            socket.socket.recv(self.sock, 1, socket.MSG_PEEK)
-        except BlockingIOError:
-            return True
-        except OSError:
-            return False
-        return False
 
     def abort(self) -> None:
         """Ends the connection under the thread that uses it, which closes it. Any thread."""
@@ -357,7 +301,7 @@ class MessageLink:
         with self._lock:
             for _ in range(64):
                 try:
-                    data = self.sock.recv(_RECORD)
+                    data = self.sock.recv(RECORD_BYTES)
                 except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
                     break
                 except OSError:
@@ -422,82 +366,6 @@ class MessageLink:
             "bytes_received": received + _SEGMENT_BYTES * segments_in,
             "lost": self._lost,
         }
-
-
-def write_frame(
-    connection: SecureConnection,
-    time_ns: int,
-    token: bytes,
-    header: CallHeader | AnswerHeader,
-    parts: Sequence[bytes],
-    deadline: float,
-) -> None:
-    """Writes a call or an answer, whose payload is *parts*, one after the other."""
-    packed = _FIXED.pack(max(0, time_ns) // 1000, token) + _encoder.encode(header)
-    if len(packed) > MAX_HEADER_BYTES:
-        raise MalformedMessage(
-            f"a header of {len(packed)} bytes exceeds the limit of {MAX_HEADER_BYTES}"
-        )
-    size = sum(map(len, parts))
-    first = _LENGTHS.pack(len(packed), size) + packed
-    if size <= _JOINED_BYTES:
-        connection.write(b"".join((first, *parts)), deadline)
-        return
-    connection.write(first, deadline)
-    for part in parts:
-        connection.write(part, deadline)
-
-
-def _read_header(
-    connection: SecureConnection,
-    size: int,
-    decoder: msgspec.msgpack.Decoder[_Header],
-    deadline: float,
-) -> tuple[int, bytes, _Header]:
-    if not _FIXED.size < size <= MAX_HEADER_BYTES:
-        raise MalformedMessage(f"a header of {size} bytes exceeds the limit of {MAX_HEADER_BYTES}")
-    data = connection.read(size, deadline)
-    time_us, token = _FIXED.unpack_from(data)
-    try:
-        return time_us, token, decoder.decode(memoryview(data)[_FIXED.size :])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise MalformedMessage(f"malformed header: {error}") from None
-
-
-def read_call(
-    connection: SecureConnection, *, patience: float, header_seconds: float
-) -> tuple[int, bytes, CallHeader, int] | None:
-    """Returns a call's time left in microseconds, its token, its header and the payload's length.
-
-    Waits *patience* seconds for it to begin; None if the connection ends before. Raises
-    MalformedMessage.
-    """
-    try:
-        lengths = connection.read(_LENGTHS.size, time.monotonic() + patience)
-    except OSError:
-        return None
-    header_size, size = _LENGTHS.unpack(lengths)
-    deadline = time.monotonic() + header_seconds
-    return (*_read_header(connection, header_size, _calls, deadline), size)
-
-
-def read_answer(
-    connection: SecureConnection, token: bytes, most: int, deadline: float
-) -> tuple[int, AnswerHeader, bytes]:
-    """Returns the time in microseconds that the peer took, its header and its payload.
-
-    most: bytes that the payload may have. Raises MalformedMessage.
-    """
-    header_size, size = _LENGTHS.unpack(connection.read(_LENGTHS.size, deadline))
-    held_us, echoed, header = _read_header(connection, header_size, _answers, deadline)
-    # The peer's text ends up in results and terminals, so replace unprintable characters.
-    words = "".join(c if c.isprintable() else " " for c in header.message)
-    header = msgspec.structs.replace(header, message=words)
-    if header.reason == "malformed" and echoed == NO_TOKEN:
-        raise MalformedMessage(f"the peer could not parse the call: {words}")
-    if echoed != token or size > most:
-        raise MalformedMessage(f"a response of {size} bytes is too long or belongs to another call")
-    return held_us, header, connection.read(size, deadline) if size else b""
 
 
 def _server_name(node_id: str | None) -> str | None:

@@ -24,6 +24,8 @@ class Peer:
     incarnation: int = 0
     serial: int = 0
     """The serial number of its certificate."""
+    calls: int = 1
+    """How many frame groups it accepts on one connection at a time."""
 
 
 @dataclass(frozen=True, slots=True)

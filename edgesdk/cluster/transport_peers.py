@@ -9,13 +9,11 @@ from __future__ import annotations
 import ipaddress
 import logging
 import selectors
-import socket
 import struct
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timezone
 from functools import partial
@@ -40,6 +38,7 @@ from edgesdk.cluster.transport_connection import (
 )
 from edgesdk.cluster.transport_dialer import Dialer, DialFailure, look_up
 from edgesdk.cluster.transport_duplicates import Duplicate, DuplicateWatch
+from edgesdk.cluster.transport_loop import SocketLoop
 from edgesdk.cluster.transport_peer_state import Peer, PeerState, TransportLimits
 from edgesdk.errors import MalformedMessage, PeerError
 
@@ -72,6 +71,8 @@ class PeerLinks:
 
     cancelled(number, token): the peer no longer waits for the group sent with that token.
     outdated(peer): the peer has a newer revocation list. Returns whether a fetch was started.
+    tick(now_ns): called at least four times per second.
+    loop: run by this object's thread, and closed with it.
     hello: builds the hello for outgoing connections.
     source: the local address to dial from, or None for any.
     """
@@ -81,6 +82,7 @@ class PeerLinks:
         credentials: Credentials,
         address: Address,
         *,
+        loop: SocketLoop,
         contexts: TlsContexts,
         hello: Callable[[], Hello],
         source: Address | None,
@@ -91,17 +93,13 @@ class PeerLinks:
         timer: Callable[[int, int], int | None],
         cancelled: Callable[[int, bytes], object],
         outdated: Callable[[Peer], bool],
+        tick: Callable[[int], object],
     ) -> None:
         self._credentials, self._limits = credentials, limits
         self._received, self._joined, self._left, self._timer = received, joined, left, timer
         self._cancelled, self._outdated = cancelled, outdated
         self._incarnation = hello().incarnation
-        self._selector = selectors.DefaultSelector()
-        self._ring, self._rung = socket.socketpair()
-        for end in (self._ring, self._rung):
-            end.setblocking(False)
-        self._selector.register(self._rung, selectors.EVENT_READ, self._hear_ring)
-        self._posted: deque[Callable[[], object]] = deque()
+        self._loop, self._post, self._on_tick = loop, loop.post, tick
         self._woken = True
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cluster", daemon=True)
@@ -129,7 +127,7 @@ class PeerLinks:
         """Sends a goodbye to every peer. No callback runs afterwards. Idempotent."""
         if not self._ended.is_set():
             self._ended.set()
-            self._knock()
+            self._loop.knock()
             if not self._thread.is_alive():
                 self._say_goodbye()
             elif threading.current_thread() is not self._thread:
@@ -193,7 +191,7 @@ class PeerLinks:
 
     def wake(self) -> None:
         self._woken = True
-        self._knock()
+        self._loop.knock()
 
     def peers(self) -> list[Peer]:
         return [state.peer for state in list(self._peers.values())]
@@ -216,20 +214,12 @@ class PeerLinks:
             self._post(self._watch, link)
         return True
 
-    def _post(self, call: Callable[..., object], *arguments: Any) -> None:
-        self._posted.append(partial(call, *arguments))
-        self._knock()
-
-    def _knock(self) -> None:
-        with suppress(OSError):
-            self._ring.send(b"\0")
-
     def _run(self) -> None:
         timer_ns: int | None = None
         while not self._ended.is_set():
             due = self._next_ns if timer_ns is None else min(self._next_ns, timer_ns)
             wait_ns = 0 if self._woken else max(0, due - time.monotonic_ns())
-            ready = self._selector.select(wait_ns / _SECOND)
+            ready = self._loop.wait(wait_ns / _SECOND)
             if self._ended.is_set():
                 break
             now = time.monotonic_ns()
@@ -247,8 +237,8 @@ class PeerLinks:
                 timer_ns = self._do(self._timer, now, late)
             for key, mask in ready:
                 self._do(key.data, mask)
-            while self._posted:
-                self._do(self._posted.popleft())
+            for call in self._loop.posted():
+                self._do(call)
         self._say_goodbye()
 
     def _do(self, call: Callable[..., Any], *arguments: Any) -> Any:
@@ -262,10 +252,6 @@ class PeerLinks:
             _log.exception("unexpected error in the cluster transport (a bug in edgesdk)")
             return time.monotonic_ns() + _SECOND
 
-    def _hear_ring(self, mask: int) -> None:
-        with suppress(OSError):
-            self._rung.recv(4096)
-
     def _excuse(self, late_ns: int) -> None:
         """Extends all peers' timeouts by the duration of this node's own stall."""
         for state in self._peers.values():
@@ -278,9 +264,7 @@ class PeerLinks:
             link.write(bytes([BYE]))
             self._close(link)
         self._peers.clear()
-        self._selector.close()
-        self._ring.close()
-        self._rung.close()
+        self._loop.close()
 
     def _want(self, address: Address, forever: bool = False) -> None:
         if forever or not (self._dialer.is_busy(address) or address in self._met()):
@@ -331,8 +315,9 @@ class PeerLinks:
             expires=connection.certificate.not_valid_after_utc,
             incarnation=hello.incarnation,
             serial=connection.certificate.serial_number,
+            calls=hello.calls,
         )
-        self._selector.register(link.sock, selectors.EVENT_READ, partial(self._ready, link))
+        self._loop.add(link.sock, partial(self._ready, link))
         self._dialer.reached(address, now)
         state = self._peers.get(peer.number)
         if state is not None and state.peer.incarnation != peer.incarnation:
@@ -394,14 +379,13 @@ class PeerLinks:
     def _watch(self, link: MessageLink) -> None:
         """Calls :meth:`_ready` once *link* is writable again."""
         if link in self._links:
-            events = selectors.EVENT_READ | selectors.EVENT_WRITE
-            self._selector.modify(link.sock, events, partial(self._ready, link))
+            self._loop.watch_writes(link.sock, True)
 
     def _ready(self, link: MessageLink, mask: int = selectors.EVENT_READ) -> None:
         if link not in self._links:
             return
         if mask & selectors.EVENT_WRITE and link.flush():
-            self._selector.modify(link.sock, selectors.EVENT_READ, partial(self._ready, link))
+            self._loop.watch_writes(link.sock, False)
         try:
             messages, ended = link.read()
         except MalformedMessage as error:
@@ -459,7 +443,7 @@ class PeerLinks:
         self.duplicates.forget(link)
         if link in self._links:
             del self._links[link]
-            self._selector.unregister(link.sock)
+            self._loop.remove(link.sock)
             self._totals.update(link.counts())
         link.close()
 
@@ -504,6 +488,7 @@ class PeerLinks:
             busy = self._look_at(state, now) or busy
         for link in self.duplicates.poll(now):
             self._close(link)
+        self._on_tick(now)
         self._dialer.dial_due(now, self._met())
         self._look_at_lists()
         if now >= self._expiry_ns:

@@ -7,35 +7,33 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
 import numpy as np
 
+from edgesdk.balance.interface import fits_buffer
 from edgesdk.cluster.codec_pictures import MAX_REPLY_BYTES, GroupHeader, split
 from edgesdk.cluster.pki import Role
-from edgesdk.cluster.transport_connection import (
-    NO_TOKEN,
-    Address,
-    AnswerHeader,
-    SecureConnection,
-    read_call,
-    write_frame,
-)
+from edgesdk.cluster.transport_connection import Address, SecureConnection
+from edgesdk.cluster.transport_frames import NO_TOKEN, AnswerHeader, pack_frame, read_call
+from edgesdk.cluster.transport_stream import ServedStream
 from edgesdk.errors import EdgeError, MalformedMessage
 
 log = logging.getLogger(__name__)
 
 MAX_REQUEST_BYTES = 1 << 20
 _CALL_CONNECTIONS_A_MEMBER, _CALL_CONNECTIONS = 8, 512
-_HELD_BYTES = 24 << 20
+# More than the balancer reserves, because the size in an offer is an estimate.
+_HELD_BYTES = 32 << 20
+_UNREAD_BYTES = 24 << 20  # of answers; a caller that leaves more unread is disconnected
+_NEVER_NS = 1 << 62
 _LONGEST_NS = 60_000_000_000
 _IDLE_SECONDS = 120.0  # twice the clients' idle timeout
 _HEADER_SECONDS = 3.0
 _ANSWER_SECONDS = 10.0
-_LOOK_SECONDS = 0.02  # interval for checking that a group's caller is still connected
 # The number of early cancellations to keep: a cancel message can overtake a large group.
 _REMEMBERED = 256
 
@@ -72,33 +70,31 @@ class IncomingGroup:
 
     *origin* is the sender's number. *parts* are read-only views of the encoded images. They stay
     valid while referenced, and this object drops its references when the group ends. *deadline_ns*
-    is on this node's ``time.monotonic_ns()`` clock. Thread-safe.
+    is on this node's ``time.monotonic_ns()`` clock. *ended* is called once with the group and its
+    answer, on the thread that ends it. Thread-safe.
     """
 
     def __init__(
-        self, origin: int, token: bytes, header: GroupHeader, payload_bytes: int, left_us: int
+        self,
+        origin: int,
+        token: bytes,
+        header: GroupHeader,
+        left_us: int,
+        ended: Callable[[IncomingGroup, AnswerHeader, bytes], object],
     ) -> None:
         self.origin, self.token = origin, token
-        self.header, self.payload_bytes = header, payload_bytes
+        self.header, self.payload_bytes = header, sum(header.sizes)
         self.arrived_ns = time.monotonic_ns()
         self.deadline_ns = self.arrived_ns + min(left_us * 1000, _LONGEST_NS)
         self.parts: Sequence[memoryview] = ()
-        self.answer: tuple[AnswerHeader, bytes] | None = None
-        self._ended = threading.Condition()
         self.cancelled = False
         """Whether the sender has stopped waiting, because it cancelled or the deadline passed."""
+        self._ended, self._is_over = ended, False
+        self._lock = threading.Lock()
 
     @property
     def time_left_ns(self) -> int:
         return self.deadline_ns - time.monotonic_ns()
-
-    @property
-    def ending(self) -> str:
-        """The outcome as counted: ``answered``, ``cancelled``, ``deadline`` or ``refused:...``."""
-        reason = "" if self.answer is None else self.answer[0].reason
-        if self.cancelled:
-            return reason
-        return f"refused:{reason}" if reason else "answered"
 
     def reply(self, body: bytes, provenance: bytes = b"") -> bool:
         """Responds with up to 8 MiB of packed values. Returns False if the group has ended.
@@ -111,54 +107,65 @@ class IncomingGroup:
 
     def fail(self, reason: str, message: str = "") -> bool:
         """Rejects the call with a reason such as ``token`` or ``busy``; False if it has ended."""
-        return self._end(AnswerHeader(reason, message[:1000]), b"")
+        return self._end(AnswerHeader(reason, message[:1000]))
 
     def cancel(self, reason: str = "cancelled") -> None:
-        with self._ended:
-            if self.answer is None:
-                self.cancelled = True
-                self.fail(reason)
+        self._end(AnswerHeader(reason), cancelled=True)
 
-    def take(self, payload: memoryview) -> None:
-        """Stores the images, which lie back to back in *payload*."""
+    def take(self, payload: memoryview) -> bool:
+        """Stores the images, which lie back to back in *payload*. False if the group has ended."""
         parts = split(payload, self.header.sizes)
-        with self._ended:
-            if self.answer is None:
-                self.parts = parts
+        with self._lock:
+            if not self._is_over:
+                # The transfer belongs to the link's time, not to this node's processing time.
+                self.parts, self.arrived_ns = parts, time.monotonic_ns()
+            return not self._is_over
 
-    def wait(self, connection: SecureConnection) -> bool:
-        """Waits for the group to end. Returns False if its connection closes first."""
-        with self._ended:
-            while self.answer is None:
-                left_ns = self.time_left_ns
-                if left_ns <= 0:
-                    self.cancel("deadline")
-                elif not (
-                    self._ended.wait(min(left_ns / 1e9, _LOOK_SECONDS)) or connection.is_idle()
-                ):
-                    self.cancel()
-                    return False
-        return True
-
-    def _end(self, header: AnswerHeader, body: bytes) -> bool:
-        with self._ended:
-            if self.answer is not None:
+    def _end(self, header: AnswerHeader, body: bytes = b"", *, cancelled: bool = False) -> bool:
+        with self._lock:
+            if self._is_over:
                 return False
-            self.answer = header, body
-            self.parts = ()
-            self._ended.notify_all()
+            self._is_over, self.cancelled, self.parts = True, cancelled, ()
+        self._ended(self, header, body)
         return True
+
+
+class _Session:
+    """One caller's connection, and its groups that have not ended."""
+
+    def __init__(self, connection: SecureConnection) -> None:
+        self.connection = connection
+        self.groups: set[IncomingGroup] = set()
+        self.expiry_ns = _NEVER_NS  # no later than the earliest deadline of those groups
+        self.stream = ServedStream(connection, self._expire)
+
+    def answer(self, held_ns: int, token: bytes, header: AnswerHeader, body: bytes = b"") -> None:
+        if self.stream.unsent_bytes > _UNREAD_BYTES:
+            self.connection.abort()
+        self.stream.write(pack_frame(held_ns, token, header, [body]))
+
+    def _expire(self) -> float:
+        now_ns = time.monotonic_ns()
+        if now_ns >= self.expiry_ns:
+            self.expiry_ns = _NEVER_NS
+            for group in list(self.groups):
+                if group.deadline_ns <= now_ns:
+                    group.cancel("deadline")
+                else:
+                    self.expiry_ns = min(self.expiry_ns, group.deadline_ns)
+        return self.expiry_ns / 1e9
 
 
 class CallServer:
     """Handles incoming calls with one thread per connection. Thread-safe.
 
-    arrived: called on that thread for each frame group, possibly concurrently. It may decode.
+    The thread reads the next call as soon as a group has arrived. The group's answer is written by
+    the thread that ends it, so answers may overtake each other.
+
+    arrived: called on the connection's thread for each frame group, possibly concurrently.
     known: called first, to check that the origin was given the token.
 
-    Groups may occupy 24 MB in total. To prevent starvation, one peer may use only as much as
-    remains free for the others (dynamic thresholds: A. K. Choudhury and E. L. Hahne, IEEE/ACM
-    Transactions on Networking 6(2), 1998).
+    Groups may occupy 32 MiB in total; see :func:`edgesdk.balance.interface.fits_buffer`.
     """
 
     def __init__(
@@ -170,42 +177,37 @@ class CallServer:
     ) -> None:
         self._handlers, self._arrived, self._known = dict(handlers), arrived, known
         self._lock = threading.Lock()
-        self._connections: dict[SecureConnection, int] = {}  # oldest first, with their numbers
+        self._connections: set[SecureConnection] = set()
         self._held: dict[tuple[int, bytes], IncomingGroup] = {}
+        self._held_bytes: Counter[int] = Counter()  # by origin
         self._unwanted: deque[tuple[int, bytes]] = deque(maxlen=_REMEMBERED)
         self._counts: Counter[str] = Counter()
         self._closed = False
 
     def serve(self, connection: SecureConnection) -> None:
         """Handles calls on *connection* until it ends, then closes it."""
-        number = connection.subject.number
-        with self._lock:
-            if self._closed:
-                connection.close()
-                return
-            own = [c for c, n in self._connections.items() if n == number]
-            full = len(self._connections) >= _CALL_CONNECTIONS
-            if len(own) >= _CALL_CONNECTIONS_A_MEMBER or full:
-                self._counts["excess"] += 1
-                oldest = own[0] if own else next(iter(self._connections))
-                del self._connections[oldest]
-                oldest.abort()
-            self._connections[connection] = number
         try:
-            while self._serve_one(connection):
-                pass
+            session = _Session(connection)
+        except OSError:  # out of descriptors
+            connection.close()
+            return
+        try:
+            if self._register(connection):
+                while self._serve_one(session):
+                    pass
         except MalformedMessage as error:
             self._count("malformed")
             log.info("%s sent a malformed call: %s", connection.subject.node_id, error)
-            with suppress(OSError):
-                _refuse(connection, NO_TOKEN, "malformed", str(error))
-            connection.close_gently()
+            session.answer(0, NO_TOKEN, AnswerHeader("malformed", str(error)[:1000]))
+            session.stream.close_gently()
         except OSError:
             pass  # the caller disconnected or timed out
         finally:
             with self._lock:
-                self._connections.pop(connection, None)
-            connection.close()
+                self._connections.discard(connection)
+            session.stream.close()
+            for group in list(session.groups):
+                group.cancel()
 
     def cancel(self, number: int, token: bytes) -> None:
         """Cancels the group that node *number* has sent, or is about to send, with *token*."""
@@ -232,71 +234,71 @@ class CallServer:
             return dict(self._counts)
 
     def held(self) -> tuple[int, int]:
+        """Returns the number of groups that have not ended, and their bytes."""
         with self._lock:
-            return len(self._held), sum(group.payload_bytes for group in self._held.values())
+            return len(self._held), self._held_bytes.total()
+
+    def held_bytes(self, origin: int) -> tuple[int, int]:
+        """Returns the bytes of the groups that have not ended: those of node *origin*, and all."""
+        with self._lock:
+            return self._held_bytes[origin], self._held_bytes.total()
 
     def _count(self, how: str) -> None:
         with self._lock:
             self._counts[how] += 1
 
-    def _serve_one(self, connection: SecureConnection) -> bool:
-        found = read_call(connection, patience=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS)
+    def _register(self, connection: SecureConnection) -> bool:
+        """Adds *connection*, at a limit in place of the least recently used. False if closed."""
+        with self._lock:
+            if self._closed:
+                return False
+            own = [c for c in self._connections if c.subject.number == connection.subject.number]
+            full = len(self._connections) >= _CALL_CONNECTIONS
+            if len(own) >= _CALL_CONNECTIONS_A_MEMBER or full:
+                self._counts["excess"] += 1
+                oldest = min(own or self._connections, key=lambda other: other.used)
+                self._connections.remove(oldest)
+                oldest.abort()
+            self._connections.add(connection)
+        return True
+
+    def _serve_one(self, session: _Session) -> bool:
+        found = read_call(session.stream, patience=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS)
         if found is None:
             return False
         left_us, token, call, payload_size = found
         if call.group is None:
-            self._serve_request(connection, call.verb, payload_size)
+            self._serve_request(session, call.verb, payload_size)
             return True
-        group = IncomingGroup(connection.subject.number, token, call.group, payload_size, left_us)
-        if not payload_size or sum(call.group.sizes) != payload_size:
+        origin = session.connection.subject.number
+        group = IncomingGroup(origin, token, call.group, left_us, partial(self._ended, session))
+        if not payload_size or group.payload_bytes != payload_size:
             raise MalformedMessage(
-                f"a group of {payload_size} bytes whose images add up to {sum(call.group.sizes)}"
+                f"a group of {payload_size} bytes whose images add up to {group.payload_bytes}"
             )
-        reason = self._admit(group)
-        if reason:
+        # A late payload is read to its end, because other groups follow it on the connection.
+        deadline = group.deadline_ns / 1e9 + _HEADER_SECONDS
+        if reason := self._admit(session, group):
             self._count(f"refused:{reason}")
-            _refuse(connection, token, reason, "")
-            deadline = max(time.monotonic() + _HEADER_SECONDS, group.deadline_ns / 1e9)
-            connection.discard(payload_size, deadline)
+            session.answer(0, token, AnswerHeader(reason))
+            session.stream.discard(payload_size, deadline)
             return True
+        # Untouched pages use no memory, so a header alone cannot make this node allocate.
+        payload = np.empty(payload_size, np.uint8).data
+        session.stream.read_into(payload, deadline)
         try:
-            return self._serve_group(connection, group)
-        finally:
-            with self._lock:
-                self._held.pop((group.origin, token), None)
-                self._counts[group.ending] += 1
-
-    def _serve_group(self, connection: SecureConnection, group: IncomingGroup) -> bool:
-        deadline = group.deadline_ns / 1e9
-        try:
-            # Untouched pages use no memory, so a header alone cannot make this node allocate.
-            payload = np.empty(group.payload_bytes, np.uint8).data
-            connection.read_into(payload, deadline)
-            group.take(payload.toreadonly())
-            del payload
-        except OSError:
-            group.cancel("deadline")
-            raise
-        try:
-            self._arrived(group)
+            if group.take(payload.toreadonly()):
+                self._arrived(group)
         except Exception:
-            log.exception("failed to process a group from %s", connection.subject.node_id)
+            log.exception("failed to process a group from %s", session.connection.subject.node_id)
             group.fail("failed", "the peer failed to process the group")
-        if not group.wait(connection):
-            return False
-        assert group.answer is not None
-        header, body = group.answer
-        held_ns = time.monotonic_ns() - group.arrived_ns
-        write_frame(
-            connection, held_ns, group.token, header, [body], time.monotonic() + _ANSWER_SECONDS
-        )
         return True
 
-    def _admit(self, group: IncomingGroup) -> str:
+    def _admit(self, session: _Session, group: IncomingGroup) -> str:
         """Admits the group, or returns the reason for refusing it."""
         if self._known is not None and not self._known(group.origin, group.token):
             return "token"
-        key = group.origin, group.token
+        key, size = (group.origin, group.token), group.payload_bytes
         with self._lock:
             if self._closed:
                 return "closed"
@@ -304,17 +306,30 @@ class CallServer:
                 return "token"
             if key in self._unwanted:
                 return "cancelled"
-            total = own = group.payload_bytes
-            for (origin, _), held in self._held.items():
-                total += held.payload_bytes
-                own += held.payload_bytes if origin == group.origin else 0
-            if own > _HELD_BYTES - total:
+            own, total = self._held_bytes[group.origin], self._held_bytes.total()
+            if not fits_buffer(size, own, total, _HELD_BYTES):
                 return "busy"
             self._held[key] = group
+            self._held_bytes[group.origin] += size
+            session.groups.add(group)
+        session.expiry_ns = min(session.expiry_ns, group.deadline_ns)
         return ""
 
-    def _serve_request(self, connection: SecureConnection, verb: str, size: int) -> None:
-        deadline = time.monotonic() + _ANSWER_SECONDS
+    def _ended(
+        self, session: _Session, group: IncomingGroup, header: AnswerHeader, body: bytes
+    ) -> None:
+        ending = f"refused:{header.reason}" if header.reason else "answered"
+        with self._lock:
+            session.groups.remove(group)
+            del self._held[group.origin, group.token]
+            self._held_bytes[group.origin] -= group.payload_bytes
+            if not self._held_bytes[group.origin]:
+                del self._held_bytes[group.origin]
+            self._counts[header.reason if group.cancelled else ending] += 1
+        session.answer(time.monotonic_ns() - group.arrived_ns, group.token, header, body)
+
+    def _serve_request(self, session: _Session, verb: str, size: int) -> None:
+        connection, deadline = session.connection, time.monotonic() + _ANSWER_SECONDS
         subject = connection.subject
         handler = self._handlers.get(verb)
         allowed = handler is not None and subject.role in handler.roles
@@ -322,7 +337,7 @@ class CallServer:
         if size > most:
             raise MalformedMessage(f"a request of {size} bytes exceeds the limit of {most}")
         try:
-            body = msgspec.msgpack.decode(connection.read(size, deadline))
+            body = msgspec.msgpack.decode(session.stream.read(size, deadline))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise MalformedMessage(f"malformed request: {error}") from None
         answer = b""
@@ -344,9 +359,5 @@ class CallServer:
                 log.exception("the request %s failed", verb)
                 told = f"{type(error).__name__}: {error} (a bug in edgesdk)"
                 header = AnswerHeader("refused", told[:1000])
-        write_frame(connection, 0, NO_TOKEN, header, [answer], time.monotonic() + _ANSWER_SECONDS)
-
-
-def _refuse(connection: SecureConnection, token: bytes, reason: str, message: str) -> None:
-    header = AnswerHeader(reason, message[:1000])
-    write_frame(connection, 0, token, header, (), time.monotonic() + _HEADER_SECONDS)
+        session.answer(0, NO_TOKEN, header, answer)
+        session.stream.drain(time.monotonic() + _ANSWER_SECONDS)

@@ -9,6 +9,7 @@ import socket
 import struct
 import subprocess
 import sys
+import threading
 import time
 from datetime import datetime, timedelta, timezone
 from itertools import count
@@ -17,10 +18,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.cluster.codec_pictures import EncodedPicture, GroupHeader
 from edgesdk.cluster.pki import Credentials
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.cluster.transport import Reply
+from edgesdk.cluster.transport_client import call_limit
 from edgesdk.cluster.transport_connection import CALLS, Hello, SecureConnection, TlsContexts
 from tests.cluster.conftest import Cluster
 from tests.cluster.transport_nodes import Call, Recorder
@@ -153,28 +156,80 @@ def test_a_cancel_between_peers_keeps_the_connection(origin, peer):
     wait_for(lambda: any(known.node_id == peer.node_id for known in origin.peers()))
     Call(origin, peer.there).reply()
     before = origin.counters()["out:connections"]
-    calls = origin._client._peers["node-2"]
     for _ in range(5):
         call, number = kept(origin, peer)
         call.call.cancel()
         peer.wait("cancelled", number)
-        wait_for(lambda: calls.free or calls.idle)
     assert origin.counters()["out:connections"] == before
 
 
-def test_what_is_late_or_cancelled_while_it_waits_is_never_run(origin, peer):
-    busy = [kept(origin, peer)[0] for _ in range(4)]
-    late = Call(origin, peer.there, number=5, seconds=0.1)
-    unwanted = Call(origin, peer.there, number=6)
-    unwanted.call.cancel()
-    last = Call(origin, peer.there, number=8)
-    wait_for(lambda: time.monotonic_ns() > late.call.deadline_ns)
-    for call in busy:
-        call.call.cancel()
-    assert late.failure().reason == "deadline"
-    last.reply()
-    assert 8 in peer.ran()
-    assert not peer.ran() & {5, 6}
+def test_hundreds_of_calls_share_one_connection_and_overtake_each_other(cluster, start_node):
+    here, there = start_node(cluster.credentials(10)), start_node(cluster.credentials(11))
+    to = There("node-11", there.address)
+    first = Call(here.transport, to, number=0)
+    there.wait(lambda: there.groups)
+    threads = threading.active_count()
+    calls = [first, *(Call(here.transport, to, bytes(20_000), number=n) for n in range(1, 250))]
+    there.wait(lambda: len(there.groups) == 250)
+    assert threading.active_count() <= threads
+    for group in reversed(there.groups):
+        group.reply(b"%d" % group.header.group)
+    assert [int(call.reply().body) for call in calls] == list(range(250))
+    assert here.transport.counters()["out:connections"] == 1
+    assert there.transport.held() == (0, 0)
+
+
+def test_a_long_answer_is_delivered_from_a_thread_that_does_not_wait(cluster, start_node):
+    here, there = start_node(cluster.credentials(10)), start_node(cluster.credentials(11))
+    call = Call(here.transport, There("node-11", there.address))
+    there.wait(lambda: there.groups)
+    body = os.urandom(8 << 20)
+    assert there.groups[0].reply(body)
+    assert call.reply().body == body
+
+
+@pytest.fixture
+def serial_peer(cluster, start_node, monkeypatch):
+    """A sender, and a peer that announces one call per connection, as earlier releases do."""
+    monkeypatch.setattr("edgesdk.cluster.transport.MAX_CALLS", 1)
+    here, there = start_node(cluster.credentials(10)), start_node(cluster.credentials(11))
+    here.transport.reach(*there.address)
+    here.wait(lambda: here.joined)
+    there.wait(lambda: there.joined)
+    return here.transport, there, here.joined[0]
+
+
+def test_a_serial_peer_gets_as_many_calls_at_once_as_the_balancer_allows(serial_peer):
+    transport, there, peer = serial_peer
+    limit = call_limit(peer.calls)
+    assert 1 < limit < 8 < call_limit(MAX_CALLS)
+    calls = [Call(transport, peer, number=number) for number in range(limit)]
+    there.wait(lambda: len(there.groups) == limit)
+    assert transport.counters()["out:connections"] == limit
+    for group in there.groups:
+        group.reply(b"done")
+    assert all(call.reply() for call in calls)
+
+
+def test_what_is_late_or_cancelled_while_it_waits_is_never_sent(serial_peer):
+    transport, there, peer = serial_peer
+    busy = [Call(transport, peer) for _ in range(call_limit(peer.calls))]
+    there.wait(lambda: len(there.groups) == len(busy))
+    late = Call(transport, peer, number=5, seconds=0.1)
+    Call(transport, peer, number=6).call.cancel()
+    Call(transport, peer, number=8)
+    assert (late.failure().reason, late.failure().sent) == ("deadline", False)
+    busy[0].call.cancel()
+    there.wait(lambda: len(there.groups) > len(busy))
+    assert [group.header.group for group in there.groups[len(busy) :]] == [8]
+
+
+def test_a_reservation_that_expires_while_this_node_connects_is_its_own_delay(cluster, start_node):
+    here = start_node(cluster.credentials(10))
+    there = start_node(cluster.credentials(11), known=lambda number, token: False)
+    to = There("node-11", there.address)
+    assert Call(here.transport, to).failure().reason == "delayed"
+    assert Call(here.transport, to).failure().reason == "token"
 
 
 def test_a_peer_that_does_not_answer_is_let_go_at_the_deadline(origin, peer):
@@ -185,6 +240,7 @@ def test_a_peer_that_does_not_answer_is_let_go_at_the_deadline(origin, peer):
 
 
 def test_an_unknown_token_gets_nothing_and_is_counted(origin, peer):
+    Call(origin, peer.there).reply()
     calls = [
         Call(origin, peer.there, b"e" * 100_000, token=b"unknown-token-%02d" % i) for i in range(5)
     ]
@@ -286,8 +342,6 @@ def test_a_flooded_slow_peer_stays_small_and_its_callers_do_not_wait(origin, pee
 
 def test_a_member_has_eight_connections_for_calls_and_takes_none_of_others(cluster, origin, peer):
     assert Call(origin, peer.there).reply()
-    calls = origin._client._peers["node-2"]
-    wait_for(lambda: calls.free == calls.workers)  # none is being opened
     before = origin.counters()["out:connections"]
     member = [connect(cluster.credentials(3), peer.there.address) for _ in range(20)]
     wait_for(lambda: peer.counters().get("in:excess") == 12)

@@ -12,12 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgesdk.cluster.codec_pictures import MAX_HEADER_BYTES, EncodedPicture, GroupHeader
-from edgesdk.cluster.transport_connection import (
+from edgesdk.cluster.transport_frames import (
     AnswerHeader,
     CallHeader,
+    pack_frame,
     read_answer,
     read_call,
-    write_frame,
+    take_answer,
 )
 from edgesdk.errors import MalformedMessage
 
@@ -31,9 +32,6 @@ class Wire:
     def __init__(self, data: bytes = b"") -> None:
         self.data = bytearray(data)
 
-    def write(self, data: bytes, deadline: float) -> None:
-        self.data += data
-
     def read(self, count: int, deadline: float) -> bytes:
         if count > len(self.data):
             raise ConnectionResetError
@@ -43,9 +41,7 @@ class Wire:
 
 
 def written(header: Any, *parts: bytes, time_ns: int = 0) -> Any:
-    wire: Any = Wire()
-    write_frame(wire, time_ns, TOKEN, header, parts, 0)
-    return wire
+    return Wire(b"".join(pack_frame(time_ns, TOKEN, header, parts)))
 
 
 def frame(fields: Any, payload: bytes = b"") -> Any:
@@ -115,6 +111,20 @@ def test_any_bytes_are_a_frame_or_refused(data):
         wire = Wire(given_bytes)
         with contextlib.suppress(MalformedMessage, OSError):
             read_answer(wire, TOKEN, 100, 0)
+        with contextlib.suppress(MalformedMessage):
+            take_answer(bytearray(given_bytes), 100)
+
+
+@given(st.integers(1, 200))
+def test_answers_are_taken_whole_however_their_bytes_arrive(step):
+    bodies = [b"", b"one", bytes(300)]
+    data = b"".join(written(AnswerHeader(), body).data for body in bodies)
+    received, taken = bytearray(), []
+    for at in range(0, len(data), step):
+        received += data[at : at + step]
+        while (answer := take_answer(received, 300)) is not None:
+            taken.append(answer.body)
+    assert (taken, received) == (bodies, b"")
 
 
 @given(data=st.data())
@@ -148,7 +158,7 @@ def test_an_answer_to_another_call_or_too_long_a_one_is_not_read():
         wire = written(AnswerHeader(), b"abc")
         with pytest.raises(MalformedMessage):
             read_answer(wire, token, most, 0)
-        assert wire.data == b"abc"
+        assert wire.data.endswith(b"abc")
 
 
 def test_a_header_that_no_peer_would_read_is_not_sent():
