@@ -1,7 +1,8 @@
-"""Ranks this machine's addresses by how likely other machines of the LAN can reach them."""
+"""Describes this machine's network interfaces: their speed, and which the LAN can reach."""
 
 from __future__ import annotations
 
+import array
 import fcntl
 import ipaddress
 import re
@@ -14,6 +15,10 @@ from typing import NamedTuple
 
 _SIOCGIFFLAGS = 0x8913  # netdevice(7)
 _POINT_TO_POINT, _RUNNING = 0x10, 0x40
+_SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1  # linux/ethtool.h
+_ETHTOOL_COMMAND = struct.Struct("=I 8x H 14x H 14x")  # the command, and the halves of the Mbit/s
+_UNKNOWN_SPEEDS = (0, 0xFFFF, 0xFFFFFFFF)
+_LOOPBACK_BPS = 1e10  # it reports none, and is limited only by the CPU
 _REQUEST = struct.Struct("16sH22x")
 # Bridges of containers and virtual machines, and VPNs. The flag reveals tunnels of any other name.
 _VIRTUAL = re.compile(
@@ -63,6 +68,25 @@ def local_interfaces(addresses: Collection[str]) -> list[LocalAddress]:
         for ip in adapter.ips
         if isinstance(ip.ip, str) and ip.ip in addresses
     ]
+
+
+def interface_bps(address: str) -> float | None:
+    """Returns the speed of the interface that has *address*, in bits per second.
+
+    Returns None if it reports none, as Wi-Fi and most virtual machines' interfaces do.
+    """
+    if ipaddress.ip_address(address).is_loopback:
+        return _LOOPBACK_BPS
+    for interface in local_interfaces([address]):
+        # Unlike /sys/class/net, the ioctl sees this process's network namespace.
+        command = array.array("B", _ETHTOOL_COMMAND.pack(_ETHTOOL_GSET, 0, 0))
+        request = struct.pack("16sP16x", interface.name.encode(), command.buffer_info()[0])
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            fcntl.ioctl(probe, _SIOCETHTOOL, request)
+            _, low, high = _ETHTOOL_COMMAND.unpack(command)
+            if (megabits := high << 16 | low) not in _UNKNOWN_SPEEDS:
+                return float(megabits * 1e6)
+    return None
 
 
 def _flags(name: str) -> int:
