@@ -196,11 +196,11 @@ def run_noted(folder: Path) -> None:
     def before(owner: Any, name: str, tell: Callable[..., None]) -> None:
         real = getattr(owner, name)
 
-        def told(self: Any, *words: Any) -> Any:
+        def told(self: Any, *words: Any, **keywords: Any) -> Any:
             if owner is Member and not members:
                 members.append(self)
             tell(*words)
-            return real(self, *words)
+            return real(self, *words, **keywords)
 
         setattr(owner, name, told)
 
@@ -227,7 +227,7 @@ def run_noted(folder: Path) -> None:
     before(OffloadClient, "apply", decided)
     before(OffloadClient, "register", asked)
     before(Member, "finished", lambda group, wire_ns: note("finished", group))
-    before(Member, "failed", lambda group, why: note("failed", group, why))
+    before(Member, "failed", lambda group: note("failed", group))
     before(Member, "_joined", lambda peer: note("joined", peer.number))
     run_agent(folder / "node.toml", started=lambda agent: note("ready"))
 

@@ -56,7 +56,8 @@ class Work:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", type=int, default=1000)
-    parser.add_argument("--cases", default=",".join(name for name in CASES if name != "everywhere"))
+    usual = (name for name in CASES if name not in ("everywhere", "site"))
+    parser.add_argument("--cases", default=",".join(usual))
     parser.add_argument("--seeds", default="101,102,103")
     parser.add_argument("--load", type=float, help="instead of the case's own")
     parser.add_argument("--policies", help="default: all in the reference, else " + ",".join(FEW))

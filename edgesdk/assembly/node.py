@@ -267,7 +267,7 @@ class RunningNode:
             log.warning("%s", warning)
             self._membership = partial(MembershipView, warnings=(warning,))
             return None
-        self._membership = None if member is None else member.certificates.view
+        self._membership = None if member is None else member.view
         return member
 
     def _open_camera(self, name: str, uri: str) -> CameraStatus | None:

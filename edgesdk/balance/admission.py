@@ -11,7 +11,18 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.balance.congestion import IncomingData, IngressQueue
 from edgesdk.balance.context import BalancerContext
-from edgesdk.balance.messages import ACCEPT, BUSY, LOADING, NOT_RESIDENT, VARIANT, Offer
+from edgesdk.balance.interface import fits_buffer
+from edgesdk.balance.messages import (
+    ACCEPT,
+    ALLOWANCE,
+    BUFFER,
+    BUSY,
+    LINK,
+    LOADING,
+    NOT_RESIDENT,
+    VARIANT,
+    Offer,
+)
 from edgesdk.balance.probes import is_probe
 from edgesdk.balance.router_candidates import LocalExecution
 
@@ -62,7 +73,7 @@ class AdmissionControl:
         self._granted: dict[tuple[int, int], PeerReservation] = {}  # by sender and offer
         self._by_token: dict[bytes, PeerReservation] = {}
         self._room: dict[int, int] = {}
-        self._ingress = IngressQueue(context.settings)
+        self.ingress = IngressQueue(context.settings)
         self.accepted = self.refused = self.claimed = 0
 
     def decide(self, sender: int, offer: Offer, now_ns: int) -> AdmissionDecision:
@@ -89,13 +100,18 @@ class AdmissionControl:
             return AdmissionDecision(VARIANT, cost_ns=cost)
         busy = AdmissionDecision(BUSY, cost_ns=cost)
         room = self._room.get(sender, settings.reservations_a_peer)
-        own = sum(number == sender for number, _ in self._granted)
-        if is_probe(offer) or (sender, offer.number) in self._granted or own >= room:
+        if is_probe(offer) or (sender, offer.number) in self._granted:
             return busy
+        if sum(number == sender for number, _ in self._granted) >= room:
+            return AdmissionDecision(ALLOWANCE, cost_ns=cost)
+        if not self._has_buffer(sender, offer.payload_bytes):
+            return AdmissionDecision(BUFFER, cost_ns=cost)
         self._fairness.record(model, offer.served, items, now_ns)
-        incoming = self._ingress.fit(now_ns + offer.arrive_ns, offer.payload_bytes)
+        incoming = self.ingress.fit(now_ns + offer.arrive_ns, offer.payload_bytes)
         deadline = now_ns + offer.left_ns
-        if incoming is None or incoming.passed_ns + cost > deadline:
+        if incoming is None:
+            return AdmissionDecision(LINK, cost_ns=cost)
+        if incoming.passed_ns + cost > deadline:
             return busy
         arrives = incoming.passed_ns
         ends = local.quote(model, items, release_ns=arrives, deadline_ns=deadline, now_ns=now_ns)
@@ -113,11 +129,19 @@ class AdmissionControl:
         until = arrives + settings.grace_ns
         granted = PeerReservation(sender, offer, reservation, token, incoming, until)
         if room >= _TRUSTED:
-            self._ingress.add(incoming)
+            self.ingress.add(incoming)
         self._granted[sender, offer.number] = self._by_token[token] = granted
-        self._context.at(until, self._expire, granted)
+        self._context.at(until, self._expire, granted, lambda: token in self._by_token)
+        self._context.groups.add(1, now_ns)
         wait = arrives - (now_ns + offer.arrive_ns)
         return AdmissionDecision(ACCEPT, max(0, deadline - now_ns), cost, token, wait)
+
+    def _has_buffer(self, sender: int, payload_bytes: int) -> bool:
+        own, total = self._context.local.held_bytes(sender)
+        for granted in self._granted.values():
+            total += granted.offer.payload_bytes
+            own += granted.offer.payload_bytes if granted.sender == sender else 0
+        return fits_buffer(payload_bytes, own, total, self._context.settings.buffer_bytes)
 
     def claim(self, sender: int, token: bytes, now_ns: int) -> Reservation | None:
         """Returns the reservation granted to *sender* with *token*, or None if it is not valid."""
@@ -125,7 +149,7 @@ class AdmissionControl:
         if granted is None or granted.sender != sender or granted.until_ns < now_ns:
             return None
         self._forget(granted)
-        self._ingress.arrived(now_ns)
+        self.ingress.arrived(now_ns)
         self._adjust_limit(sender, now_ns, kept=True)
         self.claimed += 1
         model, items = granted.offer.model, granted.offer.items
@@ -148,9 +172,8 @@ class AdmissionControl:
             self._release(granted)
 
     def _expire(self, granted: PeerReservation, now_ns: int) -> None:
-        if self._by_token.get(granted.token) is granted:
-            self._adjust_limit(granted.sender, now_ns, kept=False)
-            self._release(granted)
+        self._adjust_limit(granted.sender, now_ns, kept=False)
+        self._release(granted)
 
     def _adjust_limit(self, sender: int, now_ns: int, *, kept: bool) -> None:
         """Adjusts the number of concurrent reservations that *sender* may hold.
@@ -172,6 +195,6 @@ class AdmissionControl:
         self._context.local.cancel(granted.reservation)
 
     def _forget(self, granted: PeerReservation) -> None:
-        self._ingress.remove(granted.incoming)
+        self.ingress.remove(granted.incoming)
         del self._granted[granted.sender, granted.offer.number]
         del self._by_token[granted.token]

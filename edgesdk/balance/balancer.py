@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.balance.admission import AdmissionControl
 from edgesdk.balance.context import BalancerContext
-from edgesdk.balance.interface import Action, FrameGroup, LocalScheduler, Reach, key_of
+from edgesdk.balance.interface import MAX_CALLS, Action, FrameGroup, LocalScheduler, Reach, key_of
 from edgesdk.balance.ladder import Pressure
 from edgesdk.balance.membership import DigestBroadcast, Membership
 from edgesdk.balance.membership_peers import PeerRecord
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
 
 _JUST_NOW_NS = 3 * SECOND
+_MOSTLY = 0.6
 _SHARED_NS = 2 * SECOND
 """How long after a reservation for shared work this node's devices count as shared."""
 _STALL_NS = 20 * MS
@@ -84,14 +85,29 @@ class Balancer:
         self._started = False
         self._shared_ns = -_SHARED_NS
 
-    def add_peer(self, number: int, *, site: int, now_ns: int, address: bytes = b"") -> None:
+    def add_peer(
+        self,
+        number: int,
+        *,
+        site: int,
+        now_ns: int,
+        address: bytes = b"",
+        max_calls: int = MAX_CALLS,
+    ) -> None:
         """Records that node *number* is authenticated and reachable, possibly after an outage.
 
         *site* is a u16. *address* is opaque to the balancer and may be forwarded to peers.
+        *max_calls* is the number of groups that the transport can have in flight to it.
         """
         self._start(now_ns)
         if number != self._context.node:
             self._membership.add(number, site, address, now_ns)
+            self._membership.members[number].max_calls = max_calls
+
+    def set_link_rate(self, bits_per_second: float) -> None:
+        """Replaces ``settings.nic_bps`` by the rate that was measured or read."""
+        ns_a_byte = 8e9 / bits_per_second
+        self._context.congestion.ns_a_byte = self._admission.ingress.ns_a_byte = ns_a_byte
 
     def remove_peer(self, number: int, now_ns: int) -> None:
         """Removes node *number*, which is unreachable or was removed from the cluster.
@@ -124,7 +140,7 @@ class Balancer:
         """Decides where *group* runs.
 
         The result is one :class:`RunLocally` or :class:`DropGroup` action, or a :class:`SendGroup`
-        after which the caller calls :meth:`group_finished` or :meth:`group_failed`.
+        with the further calls that it describes.
         """
         self._start(now_ns)
         self._membership.require_model(key_of(group.model), now_ns)
@@ -135,6 +151,24 @@ class Balancer:
         if group.interactive:
             self._probes.consider(group, now_ns)
         self._broadcast.demand_changed(now_ns)
+
+    def is_overloaded(self, model: int, now_ns: int) -> bool:
+        """Returns whether frames of *model* are being shed.
+
+        The caller should then route each at once, and not spend work on collecting a group.
+        """
+        return self._router.overload.is_overloaded(model, now_ns)
+
+    def offload_cost_ns(self, model: int) -> int:
+        """Returns one frame's cost on the fastest peer, if most frames of *model* are offloaded.
+
+        Otherwise, or if no cost is known, it returns 0.
+        """
+        if self._context.offloaded.get(model, 0.0) < _MOSTLY:
+            return 0
+        holders = self._membership.holders(key_of(model))
+        costs = (self._context.costs.estimate_ns(peer, (model, 1)) for peer in holders)
+        return min(filter(None, costs), default=0)
 
     def has_holder(self, model: int, variant: int, reach: Reach) -> bool:
         """Returns whether a known peer could run a group; the arguments are as in FrameGroup."""
@@ -158,6 +192,14 @@ class Balancer:
             context.record_use(model, items * context.local.cost_ns(model, 1), now_ns)
         self._broadcast.demand_changed(now_ns)
 
+    def group_ready(self, group_id: int, now_ns: int) -> bool:
+        """Records that the data of a :class:`SendGroup` is encoded. Returns whether to send it.
+
+        If this node took too long for the reservation, the group is cancelled and placed again,
+        which counts against neither the peer nor the link.
+        """
+        return self._router.in_flight.group_ready(group_id, now_ns)
+
     def group_finished(self, group_id: int, now_ns: int, *, wire_ns: int | None) -> None:
         """Records that a peer returned the results of a group.
 
@@ -165,9 +207,14 @@ class Balancer:
         it was not measured.
         """
         self._router.in_flight.group_finished(group_id, now_ns, wire_ns)
+        self._router.overload.drain(now_ns)
 
-    def group_failed(self, group_id: int, now_ns: int) -> None:
-        self._router.in_flight.group_failed(group_id, now_ns)
+    def group_failed(self, group_id: int, now_ns: int, *, own_fault: bool = False) -> None:
+        """Places a group again that came back without results.
+
+        With *own_fault*, this node did not send it or not in time, and the peer is not blamed.
+        """
+        self._router.in_flight.group_failed(group_id, now_ns, own_fault)
 
     def models_changed(self, now_ns: int) -> None:
         """Notifies this node's watchers that a model was loaded or unloaded."""
@@ -260,6 +307,10 @@ class Balancer:
             "refused": admission.refused,
             "claimed": admission.claimed,
         }
+
+    def refusals(self) -> dict[int, dict[str, int]]:
+        """Returns how many of this node's offers each peer has not accepted, by reason."""
+        return {number: dict(reasons) for number, reasons in self._context.refusals.items()}
 
     def _start(self, now_ns: int) -> None:
         if not self._started:

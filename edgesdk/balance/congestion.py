@@ -55,6 +55,8 @@ class CongestionControl:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self.ns_a_byte = 8e9 / settings.nic_bps
+        self.encode_ns = 0
+        """How long this node recently needed, at worst, from an acceptance to sending the data."""
         self.busy_ns = 0
         """When this node's transmit queue will be empty."""
         self.pending_ns = 0
@@ -63,6 +65,9 @@ class CongestionControl:
         self._arrived_share = 1.0
         self._missed_sender = -1
         self._missed_ns = 0
+
+    def record_encoding(self, took_ns: int) -> None:
+        self.encode_ns += (took_ns - self.encode_ns) // (2 if took_ns > self.encode_ns else 8)
 
     def queue_ns(self, now_ns: int) -> int:
         return max(0, self.busy_ns - now_ns)
@@ -178,7 +183,7 @@ class CongestionControl:
             at.window = max(settings.window_min, at.window * settings.shrink)
         else:
             grow = settings.grow * min(1.0, at.window)
-            at.window = min(settings.window_max, at.window + grow)
+            at.window = min(max(settings.window_max, 2 * at.in_flight), at.window + grow)
 
 
 @dataclass(eq=False, slots=True)
@@ -198,7 +203,7 @@ class IngressQueue:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self._ns_a_byte = 8e9 / settings.nic_bps
+        self.ns_a_byte = 8e9 / settings.nic_bps
         self._pushed_ns = settings.displaced_ns
         self._line: list[IncomingData] = []  # in the order of their starts
         self._free_ns = 0  # when the last data arrived
@@ -208,7 +213,7 @@ class IngressQueue:
 
         None if they would delay data that are already expected by more than ``displaced_ns``.
         """
-        takes = int(payload_bytes * self._ns_a_byte)
+        takes = int(payload_bytes * self.ns_a_byte)
         starts = arrives_ns - takes
         free = self._free_ns
         line = self._line

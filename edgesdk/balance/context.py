@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 import random
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 _MEMORY_NS = 10 * SECOND
 _MODELS_MAX = 256
+_PLACED_FRAMES = 32  # over which the offloaded share is averaged
 
 
 class DecayingRate:
@@ -141,6 +143,9 @@ def _scaled(costs: dict[tuple[int, int], int] | None, kind: tuple[int, int]) -> 
     return other and int(costs[model, other] * (0.2 + 0.8 * items) / (0.2 + 0.8 * other))
 
 
+_Timer = tuple[int, int, Callable[[Any, int], object], Any, Callable[[], bool] | None]
+
+
 class BalancerContext:
     """The state shared by all components of one balancer."""
 
@@ -164,8 +169,16 @@ class BalancerContext:
         """The number of times that this node has stalled."""
         self.use: dict[int, DecayingRate] = {}
         """Local load per model key, in seconds of work per second."""
+        self.groups = DecayingRate()
+        """The groups that this node routes or accepts."""
+        self.kept_ns = 0
+        """When this node last kept a group."""
+        self.offloaded: dict[int, float] = {}
+        """The share of each model's recent frames that were sent to a peer."""
+        self.refusals: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        """This node's offers that came to nothing, by peer number and reason."""
         self._sent = DecayingRate()
-        self._timers: list[tuple[int, int, Callable[[Any, int], object], Any]] = []
+        self._timers: list[_Timer] = []
         self._serial = 0
         self._offer = rng.getrandbits(32)
 
@@ -174,21 +187,32 @@ class BalancerContext:
         self._offer = (self._offer + 1) & 0xFFFFFFFF
         return self._offer
 
-    def at(self, when_ns: int, callback: Callable[[Any, int], object], what: Any = None) -> None:
+    def at(
+        self,
+        when_ns: int,
+        callback: Callable[[Any, int], object],
+        what: Any = None,
+        applies: Callable[[], bool] | None = None,
+    ) -> None:
         """Schedules ``callback(what, now_ns)`` for *when_ns*.
 
-        Timers cannot be cancelled, so a callback must check whether it still applies.
+        The timer is discarded, and wakes nobody, once *applies* returns False.
         """
         self._serial += 1
-        heapq.heappush(self._timers, (when_ns, self._serial, callback, what))
+        heapq.heappush(self._timers, (when_ns, self._serial, callback, what, applies))
 
     @property
     def next_timer_ns(self) -> int | None:
-        return self._timers[0][0] if self._timers else None
+        while self._timers:
+            when_ns, _, _, _, applies = self._timers[0]
+            if applies is None or applies():
+                return when_ns
+            heapq.heappop(self._timers)
+        return None
 
     def run_timers(self, now_ns: int) -> None:
-        while self._timers and self._timers[0][0] <= now_ns:
-            _, _, callback, what = heapq.heappop(self._timers)
+        while (when_ns := self.next_timer_ns) is not None and when_ns <= now_ns:
+            _, _, callback, what, _ = heapq.heappop(self._timers)
             callback(what, now_ns)
 
     def send_message(self, peer: int, data: bytes, now_ns: int) -> None:
@@ -199,6 +223,14 @@ class BalancerContext:
         """Records that a group of *model*, of this node or a peer, runs here."""
         self.use.setdefault(key_of(model), DecayingRate()).add(work_ns / SECOND, now_ns)
 
+    def record_place(self, model: int, items: int, *, offloaded: bool) -> None:
+        """Records where a group of this node runs."""
+        share = self.offloaded.pop(model, 0.0)
+        share += (offloaded - share) * min(1.0, items / _PLACED_FRAMES)
+        if share > 1 / (2 * _PLACED_FRAMES) and len(self.offloaded) < _MODELS_MAX:
+            self.offloaded[model] = share
+
     def budget_used(self, now_ns: int) -> float:
         """Returns the share of the control budget that was used in the last seconds."""
-        return self._sent.per_second(now_ns) / self.settings.budget
+        earned = self.settings.budget_per_group * self.groups.per_second(now_ns)
+        return self._sent.per_second(now_ns) / max(self.settings.budget, earned)

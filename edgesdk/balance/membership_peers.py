@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.balance.messages import Digest
 
 NEVER_NS = -(1 << 62)
@@ -51,7 +52,16 @@ class PeerRecord:
     costs: dict[tuple[int, int], int] = field(default_factory=dict)  # (model, frames) -> ns
     # Model -> the variant that it lacks.
     missing_variants: dict[int, int] = field(default_factory=dict)
-    refused: dict[int, int] = field(default_factory=dict)  # model -> time of the last rejection
+    # Model -> the time of its last rejection, and the groups that were in flight to it then.
+    refused: dict[int, tuple[int, int]] = field(default_factory=dict)
+    passed_over: str = ""  # why the last group was not offered to it
+    # This node's groups that it was offered or has, and how many the transport can carry.
+    calls: int = 0
+    call_bytes: int = 0
+    max_calls: int = MAX_CALLS
+    in_flight: int = 0  # those of the calls that it has accepted
+    pace: float = 1.0  # the time that its results took, as a share of their estimated costs
+    others_until_ns: int = NEVER_NS  # when the other nodes' work in its last reply ends
     # Digest subscriptions in both directions.
     watched_ns: int = NEVER_NS  # when it was asked for digests last
     declined_ns: int = NEVER_NS  # when it had too many watchers
@@ -146,10 +156,25 @@ class PeerRecord:
     def record_refusal(self, model: int, now_ns: int) -> None:
         if len(self.refused) >= 64 and model not in self.refused:
             self.refused.clear()
-        self.refused[model] = now_ns
+        self.refused[model] = now_ns, self.in_flight
 
-    def record_success(self) -> None:
+    def count_call(self, payload_bytes: int, count: int) -> None:
+        """Adds (*count* 1) or removes (-1) a group that is offered to the peer or sent to it."""
+        self.calls += count
+        self.call_bytes += count * payload_bytes
+
+    def record_success(self, now_ns: int) -> None:
+        """Records a result in the promised time, which shows that the peer is not frozen."""
         self.reliability += (1.0 - self.reliability) * 0.1
+        self.avoid_until_ns = min(self.avoid_until_ns, now_ns)
+
+    def record_pace(self, took_ns: int, work_ns: int) -> None:
+        """Records that queued groups with costs of *work_ns* in all were done after *took_ns*.
+
+        Batches and several devices make a queue shorter than the sum of its costs.
+        """
+        if work_ns:
+            self.pace += (min(1.0, took_ns / work_ns) - self.pace) / 8
 
     def record_early(self, early_ns: int) -> None:
         """Records that results arrived *early_ns* before they were expected; negative if late.

@@ -141,7 +141,17 @@ WANTED_MAX = 8
 HELD_MAX = 8
 
 # The verdicts of an offer reply.
-ACCEPT, BUSY, NOT_RESIDENT, LOADING, VARIANT = range(5)
+ACCEPT, BUSY, NOT_RESIDENT, LOADING, VARIANT, BUFFER, LINK, ALLOWANCE = range(8)
+REFUSALS = {
+    BUSY: "busy",
+    NOT_RESIDENT: "no model",
+    LOADING: "loading",
+    VARIANT: "variant",
+    BUFFER: "buffer",
+    LINK: "link",
+    ALLOWANCE: "allowance",
+}
+"""The verdicts' names in status reports. Releases up to 7956fbe8 read the last three as BUSY."""
 
 _OFFER, _ANSWER, _CANCEL, _STATE, _WATCH, _UNWATCH, _EXCHANGE = range(1, 8)
 
@@ -341,7 +351,7 @@ def _read_offer(data: bytes) -> Offer:
 
 def _read_answer(data: bytes) -> OfferReply:
     _, _, number, verdict, ends, cost, length = _ANSWER_HEAD.unpack_from(data)
-    if verdict > VARIANT:
+    if verdict > ALLOWANCE:
         verdict = BUSY  # a rejection reason from a newer version
     at = _ANSWER_HEAD.size
     end = at + length

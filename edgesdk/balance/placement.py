@@ -4,6 +4,9 @@ Loading takes seconds, and up to a thousand nodes observe the same demand. Each 
 a model with the probability at which the expected number of loads just meets the demand (315 loads
 instead of 881 after half of the cameras switched models). The spare capacity of watched peers is
 subtracted first (0.97 loads per node instead of 1.53 with 64 nodes).
+
+In a small cluster there is no crowd, and each node is a large share of the capacity. A node with a
+free slot loads a missed model there without a draw.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ _FULL = 0.85
 """Utilisation from which on a node has nothing to spare."""
 _HOLDERS = 0.5
 """Share of a holder's spare time that this node counts on; nodes out of view do so too."""
+_SMALL_CLUSTER = 8
+"""Nodes."""
 
 
 class ModelPlacement:
@@ -60,13 +65,15 @@ class ModelPlacement:
             return
         if busy >= settings.placement_below or self.loading(now_ns)[0] or self._loading:
             return
-        best, work = self._most_missed(now_ns)
+        is_full = len(local.residents()) >= local.slots()
+        is_eager = not is_full and len(self._membership.members) < _SMALL_CLUSTER
+        best, work = self._most_missed(now_ns, is_eager)
         if not best:
             return
         spare = (1.0 - busy) * 0.8 + 0.5 * self._spare_of_others(best, now_ns)
-        if context.rng.random() >= work / spare:
+        if not is_eager and context.rng.random() >= work / spare:
             return
-        if len(local.residents()) >= local.slots():
+        if is_full:
             victim = self._victim(min(work, 1.0 - busy), now_ns)
             if not victim:
                 return
@@ -75,10 +82,11 @@ class ModelPlacement:
         context.actions.append(LoadModel(best))
         self._loading, self._asked_ns = best, now_ns
 
-    def _most_missed(self, now_ns: int) -> tuple[int, float]:
+    def _most_missed(self, now_ns: int, is_eager: bool) -> tuple[int, float]:
         """Returns the model with the most unserved work, and that work in seconds per second.
 
-        Returns zeros if this node cannot load and run any such model in time.
+        Returns zeros if this node cannot load and run any such model in time. With *is_eager*, it
+        counts neither on other nodes nor on a usual deadline.
         """
         missed: dict[int, float] = defaultdict(float)  # frames per second, by key
         for model, rate in self._context.demand.missed_rates(now_ns):
@@ -94,8 +102,9 @@ class ModelPlacement:
             if not rate or model in held:
                 continue
             cost = local.expected_ns(model, _GROUP)
-            if cost and cost <= _SLOWEST_NS:
-                need = (rate - self._rate_covered(model, now_ns)) * cost / _GROUP / SECOND
+            if cost and (is_eager or cost <= _SLOWEST_NS):
+                covered = 0.0 if is_eager else self._rate_covered(model, now_ns)
+                need = (rate - covered) * cost / _GROUP / SECOND
                 if need > work:
                     best, work = model, need
         return best, work

@@ -8,63 +8,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from edgesdk.balance.context import BalancerContext, DecayingRate
+from edgesdk.balance.client_shares import ClientShares
+from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import DropGroup, FrameGroup
 from edgesdk.balance.membership_peers import PeerRecord
-from edgesdk.balance.messages import ACCEPT, BUSY, VARIANT, CancelOffer, Offer, OfferReply
+from edgesdk.balance.messages import (
+    ACCEPT,
+    LOADING,
+    NOT_RESIDENT,
+    REFUSALS,
+    VARIANT,
+    CancelOffer,
+    Offer,
+    OfferReply,
+)
+from edgesdk.balance.overload import OverloadQueue
 from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
 from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
 from edgesdk.balance.settings import MS, SECOND
 
-_CLIENTS_MAX = 1024
-_AHEAD = 1.1
-_LOST_LATELY_NS = SECOND
-
-
-class ClientShares:
-    """Tracks which clients received more than their share during overload.
-
-    Interactive clients send requests at fixed intervals. With saturated accelerators, the same
-    clients would always be served and others never: at 1.5 times capacity, one client got half of
-    the mean rate and another 1.5 times the mean.
-    """
-
-    def __init__(self) -> None:
-        self._served: dict[int, DecayingRate] = {}
-        self._lost: dict[int, int] = {}
-        self._lost_ns = 0
-
-    def record(self, group: FrameGroup, served: bool, now_ns: int) -> None:
-        counts: dict[int, DecayingRate] | dict[int, int] = self._served if served else self._lost
-        if len(counts) >= _CLIENTS_MAX:
-            counts.clear()
-        if served:
-            self._served.setdefault(group.app, DecayingRate()).add(1 / group.weight, now_ns)
-        else:
-            if now_ns - self._lost_ns > _LOST_LATELY_NS:
-                self._served.clear()  # service before the overload was at no client's expense
-            self._lost[group.app] = self._lost_ns = now_ns
-
-    def is_ahead(self, app: int, now_ns: int) -> bool:
-        """Returns whether an application that recently lost a group was served less than *app*."""
-        behind = [
-            self._rate(other, now_ns)
-            for other, when in self._lost.items()
-            if other != app and now_ns - when < _LOST_LATELY_NS
-        ]
-        return bool(behind) and self._rate(app, now_ns) > _AHEAD * min(behind)
-
-    def _rate(self, app: int, now_ns: int) -> float:
-        return self._served[app].recent_per_second(now_ns) if app in self._served else 0.0
-
 
 class OffloadRouter:
     """Routes the frame groups of this node.
 
     The options are tried in this order: run locally with headroom, offer to peers for up to four
-    rounds, run locally without headroom, defer and retry, drop.
+    rounds, run locally without headroom, defer and retry, drop. After a drop, frames first wait for
+    room in the :class:`OverloadQueue`.
 
     An interactive group runs where it is expected to finish first. The origin tracks the work that
     it sent to each peer and offers the group to the one that should be free first, because random
@@ -85,13 +56,21 @@ class OffloadRouter:
         self._pending: dict[int, PendingGroup] = {}
         self._offers: dict[int, SentOffer] = {}
         self._queue = SendQueue(context, lambda pending, now: self._ask_peers(pending, now, True))
+        self.overload = OverloadQueue(
+            context, candidates=selector.candidates, route=self._route, drop=self._shed
+        )
         self.in_flight = InFlightGroups(
             context, reroute=self._reroute, freed=self._queue.drain, run_here=self._run_here
         )
 
     def route(self, group: FrameGroup, now_ns: int) -> None:
+        self._context.groups.add(1, now_ns)
+        if not self.overload.take(group, now_ns):
+            self._route(group, [], now_ns)
+
+    def _route(self, group: FrameGroup, skipped_peers: list[int], now_ns: int) -> None:
         local_only = self._congestion.is_constrained(now_ns) or self._selector.is_local_only(group)
-        pending = PendingGroup(group)
+        pending = PendingGroup(group, tried=skipped_peers)
         if not group.interactive:
             if self._local_execution.try_with_headroom(group, now_ns, local_only=local_only):
                 return
@@ -218,16 +197,21 @@ class OffloadRouter:
         payload_ns = (
             congestion.queue_ns(now_ns) + congestion.pending_ns + context.settings.margin_ns
         )
+        # Limited, or one long delay would rule out the offers that could correct the estimate.
+        encode_ns = min(congestion.encode_ns, (group.deadline_ns - now_ns) // 4)
         for peer in peers:
             number, peer.asked_ns = context.next_offer(), now_ns
-            sent = SentOffer(number, pending, peer, now_ns, context.stalls, payload_ns)
+            ready_ns = now_ns + 2 * peer.latency_ns + encode_ns + context.settings.margin_ns
+            sent = SentOffer(number, pending, peer, now_ns, context.stalls, payload_ns, ready_ns)
+            peer.count_call(group.payload_bytes, 1)
             offer = Offer(
                 number,
                 group.model,
                 group.variant,
                 group.items,
                 left_ns=group.deadline_ns - now_ns - 2 * peer.latency_ns,
-                arrive_ns=payload_ns
+                arrive_ns=encode_ns
+                + payload_ns
                 + 2 * peer.latency_ns
                 + congestion.classes[peer.link].excess_ns,
                 payload_bytes=group.payload_bytes,
@@ -260,6 +244,9 @@ class OffloadRouter:
             if reply.verdict == ACCEPT:
                 self._cancel(peer, sent.number, now_ns)
             return
+        if reply.cost_ns:
+            own_ns = (peer.in_flight + (reply.verdict == ACCEPT)) * reply.cost_ns
+            peer.others_until_ns = now_ns + reply.digest.backlog_ns - own_ns
         if reply.verdict == ACCEPT:
             sent.ends_ns = now_ns + reply.ends_ns - peer.latency_ns
             sent.token = reply.token
@@ -270,14 +257,19 @@ class OffloadRouter:
                 pending.best, sent = sent, best or sent
             if sent is not pending.best:
                 self._cancel(sent.peer, sent.number, now_ns)
-        elif reply.verdict == BUSY:
-            peer.record_refusal(group.model, now_ns)
-        elif reply.verdict == VARIANT:
-            peer.missing_variants[group.model] = group.variant
         else:
-            peer.avoid_until(now_ns)
+            self._on_refusal(peer, group, reply.verdict, now_ns)
         if all(other.answered for other in pending.offers):
             self._decide(pending, now_ns)
+
+    def _on_refusal(self, peer: PeerRecord, group: FrameGroup, verdict: int, now_ns: int) -> None:
+        self._context.refusals[peer.number][REFUSALS[verdict]] += 1
+        if verdict == VARIANT:
+            peer.missing_variants[group.model] = group.variant
+        elif verdict in (NOT_RESIDENT, LOADING):
+            peer.avoid_until(now_ns)
+        else:
+            peer.record_refusal(group.model, now_ns)
 
     def _on_timeout(self, pending: PendingGroup, now_ns: int) -> None:
         """Stops waiting for replies. Peers that did not reply are avoided temporarily."""
@@ -295,6 +287,7 @@ class OffloadRouter:
             return
         for sent in missing:
             sent.answered = True
+            context.refusals[sent.peer.number]["silent"] += 1
             sent.peer.avoid_until(now_ns + context.settings.period_ns // 4)
             context.at(
                 now_ns + SECOND, lambda number, _: self._offers.pop(number, None), sent.number
@@ -310,7 +303,7 @@ class OffloadRouter:
         if best is not None and self._ask_second_peer(pending, best, now_ns):
             return
         pending.best = None
-        pending.offers = []
+        pending.close_offers()
         if best is None:
             self._ask_peers(pending, now_ns)
             return
@@ -341,7 +334,7 @@ class OffloadRouter:
         peers, _ = self._selector.choose(group, pending.tried, 1, now_ns, 0.5)
         if peers:
             pending.step += 1
-            pending.offers = [best]
+            pending.close_offers(keep=best)
             self._offer(pending, peers, now_ns)
         return bool(peers)
 
@@ -418,10 +411,18 @@ class OffloadRouter:
         self._queue.charge(pending, refund=True)
         pending.step += 1
         del self._pending[group.id]
-        self._context.demand.record(group.model, group.items, False, now_ns)
         if group.interactive:
             self._shares.record(group, False, now_ns)
-        self._context.actions.append(DropGroup(group, "deadline"))
+        self._report_drop(group, "deadline", now_ns)
+
+    def _shed(self, group: FrameGroup, reason: str, now_ns: int) -> None:
+        self._probes.consider(group, now_ns)
+        self._report_drop(group, reason, now_ns)
+
+    def _report_drop(self, group: FrameGroup, reason: str, now_ns: int) -> None:
+        self.overload.record_drop(group, now_ns)
+        self._context.demand.record(group.model, group.items, False, now_ns)
+        self._context.actions.append(DropGroup(group, reason))
 
     def _cancel(self, peer: PeerRecord, number: int, now_ns: int) -> None:
         self._context.send_message(peer.number, CancelOffer(number).pack(), now_ns)

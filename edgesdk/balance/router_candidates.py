@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from edgesdk.balance.context import BalancerContext, DecayingRate
-from edgesdk.balance.interface import FrameGroup, Reach, RunLocally, key_of
+from edgesdk.balance.interface import FrameGroup, Reach, RunLocally, fits_buffer, key_of
 from edgesdk.balance.membership import Membership
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.settings import SECOND, Settings
@@ -56,6 +56,8 @@ class LocalExecution:
         busy_headroom = max(0.0, local.utilisation() - 0.8) * settings.busy_headroom
         hurry = min(1.0, left / settings.ample_ns)
         headroom = int(left * (settings.headroom * hurry + busy_headroom))
+        if group.hold_ns:
+            headroom = max(headroom, left - max(group.hold_ns, 2 * local.cost_ns(model, items)))
         return self.try_run(group, now_ns, max(headroom, reserve.gap_ns(now_ns)))
 
     def try_run(self, group: FrameGroup, now_ns: int, headroom_ns: int = 0) -> bool:
@@ -79,8 +81,10 @@ class LocalExecution:
             local.cancel(reservation)
             return False
         self.kept += 1
+        self._context.kept_ns = now_ns
         self._context.demand.record(model, items, True, now_ns)
         self._context.record_use(model, cost, now_ns)
+        self._context.record_place(model, items, offloaded=False)
         self._context.actions.append(RunLocally(group, reservation))
         return True
 
@@ -217,6 +221,10 @@ class PeerSelector:
             for peer in self._membership.holders(key_of(model))
         )
 
+    def candidates(self, group: FrameGroup, now_ns: int) -> list[PeerRecord]:
+        """Returns all peers that :meth:`choose` could select."""
+        return self.choose(group, (), len(self._membership.watched), now_ns, 0.0)[0]
+
     def choose(
         self,
         group: FrameGroup,
@@ -226,7 +234,7 @@ class PeerSelector:
         backlog_weight: float,
         rank: Callable[[PeerRecord], int] | None = None,
     ) -> tuple[list[PeerRecord], bool]:
-        """Returns up to *count* peers for an offer, and whether congested links excluded any.
+        """Returns up to *count* peers for an offer, and whether full links excluded any.
 
         Peers are sampled at random, or taken in ascending order of *rank* if it is given.
 
@@ -244,11 +252,12 @@ class PeerSelector:
         kind = (group.model, group.items)
         variant = group.variant
         left = group.deadline_ns - now_ns
-        out = congestion.queue_ns(now_ns) + congestion.transmit_ns(group.payload_bytes)
+        size = group.payload_bytes
+        out = congestion.queue_ns(now_ns) + congestion.transmit_ns(size)
         is_open = [congestion.is_open(0, now_ns), congestion.is_open(1, now_ns)]
         excess = (congestion.classes[0].excess_ns, congestion.classes[1].excess_ns)
         cost_of = context.costs.estimate_ns
-        least = settings.least_slack_ns
+        least, capacity = settings.least_slack_ns, settings.buffer_bytes
         backoff = 0
         if rank is None:
             backoff = int(settings.backoff_ns * min(1.0, context.budget_used(now_ns)))
@@ -263,7 +272,9 @@ class PeerSelector:
             if variant and peer.missing_variants.get(group.model) == variant:
                 continue
             refused = peer.refused.get(group.model)
-            if refused is not None and now_ns - refused < backoff:
+            # Each result makes room for one more group, so a busy peer is kept busy.
+            if refused is not None and now_ns - refused[0] < backoff and peer.calls >= refused[1]:
+                peer.passed_over = "busy"
                 continue
             link = peer.link
             latency = peer.latency_ns
@@ -273,10 +284,16 @@ class PeerSelector:
             if max(arrives, int(busy * backlog_weight)) + rest > left:
                 if rank is not None:
                     peer.doubt_rtt(now_ns)
+                peer.passed_over = "deadline"
+                continue
+            sent = peer.call_bytes
+            if peer.calls >= peer.max_calls or not fits_buffer(size, sent, sent, capacity):
+                peer.passed_over, blocked = "call limit", True
                 continue
             if not is_open[link]:
-                blocked = True
+                peer.passed_over, blocked = "congested", True
                 continue
+            peer.passed_over = ""
             slack = left - rest - (busy if busy > arrives else arrives)
             peers.append(peer)
             weights.append((slack if slack > least else least) * peer.reliability * peer.preference)

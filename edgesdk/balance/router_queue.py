@@ -24,6 +24,7 @@ class SentOffer:
     sent_ns: int
     stalls: int
     payload_ns: int
+    ready_ns: int  # by when the offer promised to send the data
     answered: bool = False
     ends_ns: int = 0
     start_ns: int = 0  # work in front of the group at the peer, by which replies are compared
@@ -47,6 +48,10 @@ class PendingGroup:
     charged: bool = False  # its application, for the link
     waits: bool = False  # in the queue
     peer: PeerRecord | None = None  # where it is in flight
+    accepted: SentOffer | None = None  # by that peer
+    accepted_ns: int = 0
+    work_ns: int = 0  # the estimated cost of this node's groups at that peer then, with this one
+    sent_ns: int | None = None  # when its data was handed to the transport
     ends_ns: int = 0  # expected completion on its peer, given the reported backlog
     expected_wire_ns: int = 0
     stalls: int = 0
@@ -60,12 +65,14 @@ class PendingGroup:
     ) -> None:
         """Calls ``callback(self, now_ns)`` then, unless something else is decided before."""
         step = self.step
+        context.at(when_ns, callback, self, lambda: self.step == step)
 
-        def due(_: object, now_ns: int) -> None:
-            if self.step == step:
-                callback(self, now_ns)
-
-        context.at(when_ns, due)
+    def close_offers(self, keep: SentOffer | None = None) -> None:
+        """Forgets the offers of this round, except *keep*."""
+        for sent in self.offers:
+            if sent is not keep:
+                sent.peer.count_call(self.group.payload_bytes, -1)
+        self.offers = [] if keep is None else [keep]
 
 
 T = TypeVar("T")

@@ -57,9 +57,12 @@ class Settings:
     """The control traffic budget in bytes per second. Near the limit, offers to second peers stop
     first, and then further rounds of offers.
     """
+    budget_per_group: float = 210.0
+    """Raises the budget of a node with many groups to this many bytes for each: two offers."""
     backoff_ns: int = 600 * MS
-    """How long a peer gets no offers for a model after a rejection when the control budget is
-    exhausted; shorter otherwise. With 1,000 nodes it saves the busiest node 900 bytes per second.
+    """How long a peer that rejected a model is offered no more groups than it had then, when the
+    control budget is exhausted; shorter otherwise. With 1,000 nodes it saves the busiest node 900
+    bytes per second.
     """
     overhead: int = 76
     """Bytes around a message: its length, the TLS record, TCP and IP."""
@@ -74,12 +77,13 @@ class Settings:
 
     # Links.
     nic_bps: float = 1e8
-    """The rate of this node's network interface, in bits per second."""
+    """The rate of this node's link in bits per second, until the caller sets the real one."""
     latency_ns: int = 1 * MS
     """One way, until it is measured."""
     window: float = 8.0
     """Groups in flight to a class of links, at the start."""
     window_max: float = 64.0
+    """It grows further only while half of it is in use."""
     window_min: float = 0.05
     pace_ns: int = 10 * MS
     """A window below 1 lets one group pass in each ``pace_ns / window``, in the mean."""
@@ -98,6 +102,16 @@ class Settings:
     displaced_ns: int = 30 * MS
     """How much later a peer's data may arrive because others were admitted after it. 0 is hardly
     worse; without a limit goodput over interfaces of 10 Mb/s is 8 points lower."""
+
+    buffer_bytes: int = 24 << 20
+    """The memory for the groups of all peers, from their acceptance to their results."""
+
+    # Overload.
+    overload_ns: int = 2 * SECOND
+    """How long after a dropped group a model's frames wait for room instead of being offered."""
+    overload_backlog: float = 0.7
+    """The share of a deadline's time that is queued at a device meanwhile. Less makes batches
+    smaller; with more, the slightest delay loses results."""
 
     # Models.
     placement_ns: int = 2 * SECOND

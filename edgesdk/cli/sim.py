@@ -123,6 +123,37 @@ def sim(
         Number,
         duration_option(help="Seconds between gossip digests. Default: 0 (the policy's interval)."),
     ] = None,
+    device: Annotated[
+        Number,
+        duration_option(
+            unit="ms", help="Simulate a site of equal devices that take this many ms per frame."
+        ),
+    ] = None,
+    overlap: Annotated[
+        Number,
+        Option(metavar="X", help="Site: share of that time that a batch needs once. Default: 0."),
+    ] = None,
+    cameras: Annotated[
+        Whole, Option(metavar="N", help="Site: cameras per sender. Default: 8.")
+    ] = None,
+    senders: Annotated[
+        Whole, Option(metavar="N", help="Site: nodes that have cameras. Default: 1.")
+    ] = None,
+    frame_cpu: Annotated[
+        Number, duration_option(unit="ms", help="Host CPU time per frame in ms. Default: 0.")
+    ] = None,
+    offload_cpu: Annotated[
+        Number,
+        duration_option(
+            unit="ms", help="Further CPU time per offloaded frame in ms, on both nodes. Default: 0."
+        ),
+    ] = None,
+    cpu_inference: Annotated[
+        bool | None, Option("--cpu-inference", help="Run inference on the host's only core.")
+    ] = None,
+    calls: Annotated[
+        Whole, Option(metavar="N", help="Groups in flight to one peer, at most. Default: 256.")
+    ] = None,
     accuracy: Annotated[
         Number,
         Option(metavar="X", help="Allow graceful degradation down to this accuracy, such as 0.8."),
@@ -140,11 +171,12 @@ def sim(
 
     The same arguments always give the same results. Cases: reference, radio50, radio150, nic10,
     nic20, uplink100, latency20, latency50, frame250, deadline05, group8, overload13, crash10,
-    crashes, shift, regional, diurnal, everywhere, queued.
+    crashes, shift, regional, diurnal, everywhere, queued, site.
 
     \b
     Example:
       edgesdk sim --nodes 16 --load 0.8
+      edgesdk sim --case site --nodes 4 --device 25 --cameras 12 --load 1.3
     """
     given = {
         "nodes": nodes, "load": load, "seed": seed, "duration_s": duration, "warm_up_s": warm_up,
@@ -153,7 +185,9 @@ def sim(
         "uplink_mbps": uplink, "behind_data": behind_data, "burst_s": burst, "duty": duty,
         "correlation": correlation, "diurnal": diurnal, "crash_share": crash_share,
         "crash_at_s": crash_at, "crashes_per_minute": crashes, "repair_s": repair,
-        "shift_at_s": shift_at, "gossip_s": gossip,
+        "shift_at_s": shift_at, "gossip_s": gossip, "device_ms": device, "overlap": overlap,
+        "cameras": cameras, "senders": senders, "frame_cpu_ms": frame_cpu,
+        "offload_cpu_ms": offload_cpu, "cpu_inference": cpu_inference, "calls": calls,
     }  # fmt: skip
     if gossip is not None and 0 < gossip < _SHORTEST_GOSSIP_S:
         raise UsageError(
@@ -195,12 +229,15 @@ def sim(
 
 
 def _never_comes(parameters: SimulationParameters) -> Iterator[str]:
-    """Lists the requested events that would begin after the simulation's end."""
+    """Lists the requested events and settings that have no effect."""
     end = parameters.duration_s
     if parameters.crash_share and parameters.crash_at_s >= end:
         yield f"nothing crashes: --crash-at {parameters.crash_at_s:g} is not before {end:g} s"
     if parameters.shift_at_s >= end:
         yield f"no models shift: --shift-at {parameters.shift_at_s:g} is not before {end:g} s"
+    site = (parameters.overlap, parameters.cameras, parameters.senders)
+    if not parameters.device_ms and site != (0, 8, 1):
+        yield "--overlap, --cameras and --senders apply only with --device or --case site"
 
 
 def _show(document: SimDocument) -> None:

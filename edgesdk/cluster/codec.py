@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -27,11 +27,13 @@ from edgesdk.cluster.codec_pictures import (
     choose_codec,
     decode_pictures,
     encode_pictures,
+    encodes_planes,
     jpeg_library,
 )
-from edgesdk.errors import WireError
+from edgesdk.core.yuv import YuvImage
+from edgesdk.errors import InputMismatch, WireError
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.models.preprocess import ResizedImage
+from edgesdk.models.preprocess import InputImage, ResizedImage, ResizedPlanes
 from edgesdk.models.wire import Options, pack_reading, pack_values, unpack_reading, unpack_values
 from edgesdk.runtime.model_session import KnownModel
 from edgesdk.runtime.request import Execution, OperatorCall, Outcome, Request, Times
@@ -75,8 +77,12 @@ class GroupCodec(ABC):
         """
 
     @abstractmethod
-    def detach(self, pictures: Sequence[Any]) -> list[Any]:
-        """Copies the data to be sent out of *pictures*, once each, to release their ring slots."""
+    def detach(self, pictures: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
+        """Copies the data to be sent out of *pictures*, once each, to release their ring slots.
+
+        The copies can still run locally. *for_jpeg* lets those of YUV frames stay YUV, with only
+        the colour resolution that is sent.
+        """
 
     @abstractmethod
     def encode_ahead(self, detached: Sequence[Any], *, exact: bool) -> None:
@@ -97,8 +103,31 @@ class GroupCodec(ABC):
     ) -> tuple[Sequence[Any], Options]:
         """Returns a peer's images in the model's input format, and its decoding options.
 
-        Raises WireError or InputMismatch if the sender's data is invalid.
+        The images are decoded on first use. Raises WireError, then or now, if the sender's data is
+        invalid.
         """
+
+
+class LazyImages(Sequence[Any]):
+    """The images *indices* of a peer's group, which *decode* returns when one is first needed.
+
+    A group thus waits for its turn compressed, and one that is cancelled is never decoded. Slices
+    are lazy too.
+    """
+
+    def __init__(self, indices: range, decode: Callable[[range], Sequence[Any]]) -> None:
+        self._indices, self._decode = indices, decode
+        self._images: Sequence[Any] | None = None
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return LazyImages(self._indices[index], self._decode)
+        if self._images is None:
+            self._images = self._decode(self._indices)
+        return self._images[index]
 
 
 def group_codec(model: ModelRef) -> GroupCodec:
@@ -109,9 +138,20 @@ def group_codec(model: ModelRef) -> GroupCodec:
 
 
 class OutgoingPicture(ResizedImage):
-    """An image resized to a model's input, with its encoded bytes once they are available."""
+    """An image resized to a model's input, with its encoded bytes once they are available.
+
+    It is *subsampled* in JPEG if it comes from 4:2:0 video, which has little more colour to lose.
+    """
 
     encoded: tuple[EncodedPicture, bytes] | None = None
+    subsampled = False
+
+
+class OutgoingPlanes(ResizedPlanes):
+    """Like :class:`OutgoingPicture`, for a YUV frame that is encoded without converting it."""
+
+    encoded: tuple[EncodedPicture, bytes] | None = None
+    subsampled = True
 
 
 class ModelGroupCodec(GroupCodec):
@@ -123,16 +163,28 @@ class ModelGroupCodec(GroupCodec):
     def expected_bytes(self, picture: Any, *, exact: bool) -> float:
         return _expected_size(self._codec.picture_bytes, exact=exact)
 
-    def detach(self, pictures: Sequence[Any]) -> list[Any]:
+    def detach(self, pictures: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
         # A backbone's outputs stay on this node and occupy no ring slot.
-        if self._codec.features or all(isinstance(p, OutgoingPicture) for p in pictures):
+        if self._codec.features:
             return list(pictures)
-        return [OutgoingPicture(*shrunk) for shrunk in self._codec.shrink(pictures)]
+        as_planes = for_jpeg and encodes_planes() and self._name(exact=False) != RAW
+        return [self._detach(image, as_planes) for image in pictures]
+
+    def _detach(self, image: Any, as_planes: bool) -> OutgoingPicture | OutgoingPlanes:
+        if isinstance(image, OutgoingPicture | OutgoingPlanes):
+            return image
+        if as_planes and (planes := self._codec.shrink_planes(image)) is not None:
+            return OutgoingPlanes(*planes)
+        resized = OutgoingPicture(*self._codec.shrink([image])[0])
+        # A client's tensor is Frigate's, which cuts it from a 4:2:0 frame.
+        resized.subsampled = isinstance(image, InputImage) or isinstance(image[0], YuvImage)
+        return resized
 
     def encode_ahead(self, detached: Sequence[OutgoingPicture], *, exact: bool) -> None:
         missing = [picture for picture in detached if picture.encoded is None]
         if missing:
-            headers, parts = encode_pictures([p.image for p in missing], self._name(exact=exact))
+            images, subsampled = [p.image for p in missing], any(p.subsampled for p in missing)
+            headers, parts = encode_pictures(images, self._name(exact=exact), subsampled=subsampled)
             for picture, header, part in zip(missing, headers, parts, strict=True):
                 picture.encoded = header, part
 
@@ -153,14 +205,25 @@ class ModelGroupCodec(GroupCodec):
 
     def decode(
         self, header: GroupHeader, parts: Sequence[bytes | memoryview]
-    ) -> tuple[list[ResizedImage], Options]:
+    ) -> tuple[Sequence[ResizedImage], Options]:
         geometries, options = unpack_reading(header.reading, self._codec.form)
-        images = decode_pictures(parts, header.pictures, header.codec)
-        if len(geometries) != len(images):
-            raise WireError(f"{len(images)} images, but {len(geometries)} geometries")
-        for image in images:
-            self._codec.check(image)
-        return [ResizedImage(*pair) for pair in zip(images, geometries, strict=True)], options
+        if not len(geometries) == len(header.pictures) == len(parts):
+            raise WireError(
+                f"{len(header.pictures)} images, but {len(geometries)} geometries and "
+                f"{len(parts)} parts"
+            )
+
+        def decode(indices: range) -> list[ResizedImage]:
+            wanted = slice(indices.start, indices.stop)
+            images = decode_pictures(parts[wanted], header.pictures[wanted], header.codec)
+            try:
+                for image in images:
+                    self._codec.check(image)
+            except InputMismatch as error:
+                raise WireError(str(error)) from None
+            return [ResizedImage(*pair) for pair in zip(images, geometries[wanted], strict=True)]
+
+        return LazyImages(range(len(parts)), decode), options
 
     def _name(self, *, exact: bool) -> str:
         return choose_codec(self._codec.picture_bytes, exact=exact, colour=self._codec.input.colour)
@@ -234,7 +297,7 @@ class OperatorCallCodec(GroupCodec):
             _expected_size(view.pixels().nbytes, exact=exact) for view in frames
         )
 
-    def detach(self, pictures: Sequence[OperatorCall]) -> list[Any]:
+    def detach(self, pictures: Sequence[OperatorCall], *, for_jpeg: bool = False) -> list[Any]:
         if all(isinstance(call, OutgoingCall) for call in pictures):
             return list(pictures)
         return [OutgoingCall(*call) for call in self._operator.shrink(pictures)]
@@ -257,6 +320,11 @@ class OperatorCallCodec(GroupCodec):
     ) -> tuple[Sequence[Any], Options]:
         if not header.arguments:
             raise WireError("received model input images, but an operator call was offered")
+        return LazyImages(range(1), lambda _: [self._decode_call(header, parts)]), ()
+
+    def _decode_call(
+        self, header: GroupHeader, parts: Sequence[bytes | memoryview]
+    ) -> OperatorCall:
         *images, packed = parts
         try:
             arguments = _arguments_decoder.decode(packed)
@@ -277,7 +345,7 @@ class OperatorCallCodec(GroupCodec):
             raise WireError("the frame rate is not a number")
         info = FrameInfo(*msgspec.structs.astuple(arguments.info))
         values = tuple(views[i] if i in views else next(others) for i in range(count))
-        return [OperatorCall(values, info)], ()
+        return OperatorCall(values, info)
 
 
 def _encode_call(
@@ -369,10 +437,12 @@ def unpack_outcomes(
     counts: Sequence[int],
     *,
     wire_ns: int,
+    subsampled: bool = False,
 ) -> list[Outcome]:
     """Converts a peer's response to the outcomes of *requests*, which had *counts* images each.
 
-    *wire_ns* is the transfer time of the group and the response. Raises WireError.
+    *wire_ns* is the transfer time of the group and the response. *subsampled* is whether
+    images were sent as 4:2:0. Raises WireError.
     """
     values = iter(unpack_values(body, expected=sum(counts)))
     try:
@@ -381,7 +451,7 @@ def unpack_outcomes(
         raise WireError(f"malformed provenance in a response: {error}") from None
     execution = made.execution
     if execution.codec is not None:
-        way = f"{execution.codec}, coded by {jpeg_library()}"[:256]
+        way = f"{execution.codec}, coded by {jpeg_library()}{' as 4:2:0' * subsampled}"[:256]
         execution = msgspec.structs.replace(execution, codec=way)
     times = Times(made.queue, made.prepare, made.infer, made.decode, wire_ns)
     return [

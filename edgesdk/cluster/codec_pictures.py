@@ -18,7 +18,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
+from functools import cache, lru_cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Annotated, Any, NamedTuple, TypeVar
 
@@ -26,6 +26,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import WireError
 from edgesdk.inference.host import cores
 
@@ -40,7 +41,7 @@ MAX_SIDE = 1 << 14
 RAW = "raw"
 DEFAULT_CODEC = "jpeg-95"
 """At this quality, 300 x 300 detectors have the same average precision as with raw images
-(docs/cluster.md). At 90, one of two lost 0.010. Higher qualities add 50 % more bytes for no gain.
+(docs/benchmarks.md). At 90, one of two lost 0.010. Higher qualities add 50 % more bytes in vain.
 """
 
 _SMALL = 32 << 10
@@ -112,14 +113,7 @@ def split(payload: bytes | memoryview, sizes: Sequence[int]) -> list[memoryview]
 class _Jpeg(NamedTuple):
     quality: int
     order: str
-
-    @property
-    def subsampling(self) -> str:
-        """Returns the chroma subsampling, which is used only below quality 90.
-
-        On a street scene, subsampling costs a 300 x 300 detector one detection in twenty.
-        """
-        return "444" if self.quality >= 90 else "420"
+    subsampling: str
 
 
 @cache
@@ -130,6 +124,11 @@ def jpeg_library() -> str:
         return f"{name} {version(name)}"
     except PackageNotFoundError:
         return name
+
+
+def encodes_planes() -> bool:
+    """Returns whether :func:`encode_pictures` takes YUV planes."""
+    return hasattr(_simplejpeg(), "encode_jpeg_yuv_planes")
 
 
 def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
@@ -144,20 +143,27 @@ def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
 
 
 def encode_pictures(
-    pictures: Sequence[NDArray[np.uint8]], codec: str = DEFAULT_CODEC
+    pictures: Sequence[NDArray[np.uint8] | YuvImage],
+    codec: str = DEFAULT_CODEC,
+    *,
+    subsampled: bool = False,
 ) -> tuple[tuple[EncodedPicture, ...], list[bytes]]:
     """Encodes *pictures* and returns the description and bytes of each. Thread-safe.
 
     The images are u8 with shape H x W x 3 (in the channel order of *codec*), H x W x 1 or H x W.
-    They are not modified or retained.
+    JPEG also takes the planes of a ``ResizedPlanes``, and keeps their 4:2:0 sampling. Other images
+    get it if *subsampled* or below quality 90. The images are not modified or retained.
 
     Raises ValueError for any other type or shape, and WireError for an unknown codec.
     """
-    jpeg = None if codec == RAW else _jpeg_of(codec)
+    jpeg = None if codec == RAW else _jpeg_of(codec, subsampled)
     if not 0 < len(pictures) <= MAX_PICTURES:
         raise ValueError(f"a group must have 1 to {MAX_PICTURES} images, not {len(pictures)}")
-    headers = []
+    headers: list[tuple[int, int, int]] = []
     for p in pictures:
+        if isinstance(p, YuvImage):
+            headers.append((p.shape[0], p.shape[1], 3))
+            continue
         height, width, channels = (*p.shape, 0)[:3] if p.ndim in (2, 3) else (0, 0, 0)
         if p.dtype != np.uint8 or not p.size or channels not in (0, 1, 3):
             raise ValueError(f"an image must be u8 H x W or H x W x C, not {p.dtype} {p.shape}")
@@ -165,9 +171,9 @@ def encode_pictures(
             raise ValueError(f"an image of shape {p.shape} cannot be sent")
         headers.append((height, width, channels))
     if jpeg is None:
-        parts = [p.tobytes() for p in pictures]
+        parts = [np.asarray(p).tobytes() for p in pictures]
     else:
-        parts = _each(lambda pixels: _encoded(pixels, jpeg), pictures)
+        parts = [_encoded(pixels, jpeg) for pixels in pictures]
     sizes = zip(headers, parts, strict=True)
     return tuple(EncodedPicture(*shape, len(part)) for shape, part in sizes), parts
 
@@ -224,11 +230,13 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
     raise WireError("invalid JPEG: the header has no size")
 
 
-def _jpeg_of(codec: str) -> _Jpeg:
+@lru_cache(maxsize=16)
+def _jpeg_of(codec: str, subsampled: bool = False) -> _Jpeg:
     found = _NAME.fullmatch(codec)
     if found is None:
         raise WireError(f"unknown codec {codec[:32]!r}; expected raw or jpeg-1 to jpeg-100")
-    return _Jpeg(int(found["quality"]), "BGR" if found["bgr"] else "RGB")
+    quality, order = int(found["quality"]), "BGR" if found["bgr"] else "RGB"
+    return _Jpeg(quality, order, "420" if subsampled or quality < 90 else "444")
 
 
 def _each(call: Callable[[_Item], _Done], items: Sequence[_Item]) -> list[_Done]:
@@ -279,9 +287,12 @@ def _raw(part: bytes | memoryview, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     return pixels
 
 
-def _encoded(pixels: NDArray[np.uint8], jpeg: _Jpeg) -> bytes:
-    colour = pixels.ndim == 3 and pixels.shape[2] == 3
+def _encoded(pixels: NDArray[np.uint8] | YuvImage, jpeg: _Jpeg) -> bytes:
     library = _simplejpeg()
+    if isinstance(pixels, YuvImage):
+        planes = pixels.luma, pixels.u, pixels.v
+        return bytes(library.encode_jpeg_yuv_planes(*planes, jpeg.quality, fastdct=False))
+    colour = pixels.ndim == 3 and pixels.shape[2] == 3
     if library is not None:
         data: bytes = library.encode_jpeg(
             np.ascontiguousarray(pixels if pixels.ndim == 3 else pixels[:, :, None]),

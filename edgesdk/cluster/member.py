@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec import to_builtins
+from msgspec import convert, structs, to_builtins
 
 from edgesdk import __version__
 from edgesdk.balance import (
@@ -33,6 +33,7 @@ from edgesdk.balance import (
     SendMessage,
     Settings,
 )
+from edgesdk.balance.batcher import RING_FRAMES, FrameBatcher
 from edgesdk.cluster.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.codec import model_key
 from edgesdk.cluster.detection_pool import DetectionPool
@@ -46,11 +47,13 @@ from edgesdk.cluster.discovery import (
 )
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.limits import PeerBanList
+from edgesdk.cluster.link_rate import LinkRate
 from edgesdk.cluster.local_route import LocalRoute
 from edgesdk.cluster.model_placer import ModelPlacer
 from edgesdk.cluster.model_sync import ModelSync
 from edgesdk.cluster.node_scheduler import NodeScheduler
-from edgesdk.cluster.offload import FrameBatcher, OffloadClient, OffloadServer
+from edgesdk.cluster.offload import OffloadClient
+from edgesdk.cluster.offload_server import OffloadServer
 from edgesdk.cluster.peer_requests import PeerRequests
 from edgesdk.cluster.status import (
     GroupCounts,
@@ -62,9 +65,11 @@ from edgesdk.cluster.status import (
     stream_statuses,
 )
 from edgesdk.cluster.transport import BOTH_ROLES, Handler, Peer, Transport
+from edgesdk.cluster.transport_client import call_limit
 from edgesdk.errors import MessageError
 from edgesdk.inference.host import helpers
 from edgesdk.runtime.request import Outcome
+from edgesdk.snapshot import MembershipView, PeerView
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
@@ -80,6 +85,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _REFRESH_NS = 500_000_000
+# The timer's interval while groups are open. It is then due before any offer times out, so no frame
+# has to wake the transport's thread for that, and every stall of this node is noticed.
+_TICK_NS = 20_000_000
 # Above this utilisation, offloading is likely soon. Connections are opened in advance because a
 # handshake takes longer than a reservation waits for its data.
 _BUSY = 0.5
@@ -134,8 +142,9 @@ class Member:
         self.peer_requests = PeerRequests(self.peers, self._request, lambda: self.known_nodes())
         self.bans = PeerBanList(self.started_ns, who=self._name, banned=self._banned)
         self._told_ns: int | None = None
-        self._refresh_ns = 0
-        self._closed = False
+        self._refresh_ns = self._routed_ns = 0
+        self._link_rate = LinkRate(self._settings.nic_bps)
+        self._has_joined = self._closed = False
         self.node: Node | None = None
 
     def join(self, node: Node) -> None:
@@ -171,8 +180,9 @@ class Member:
             local=self.scheduler,
             rng=random.SystemRandom(),
         )
-        self.batcher = FrameBatcher(
-            lambda request, items: self.scheduler.cost_ns(model_key(request.model.digest), items)
+        self.batcher: FrameBatcher[Request] = FrameBatcher(
+            lambda request, items: self.scheduler.cost_ns(model_key(request.model.digest), items),
+            lambda request: self.balancer.offload_cost_ns(model_key(request.model.digest)),
         )
         self.identity_exchange = IdentityExchange(
             lambda: node.pipeline_manager.identities,
@@ -197,6 +207,7 @@ class Member:
             known=self.balancer.has_reservation,
             handlers=self._handlers(),
         )
+        self.scheduler.received_bytes = self.transport.held_bytes
         self.offload_client = OffloadClient(
             self.scheduler, self.transport, self, report=node.report, peer=self._peers.get
         )
@@ -208,6 +219,7 @@ class Member:
             node.executor_pool,
             self.offload_client.counts,
         )
+        self._has_joined = True
         self.discovery = None
         if self.config.discovery:
             self.discovery = Discovery(
@@ -244,14 +256,31 @@ class Member:
         now = time.monotonic_ns()
         if self._local_route.take(request, now):
             return
+        terms = request.terms
+        assert terms is not None
+        if terms.interactive:  # the client sends no further request until this one is answered
+            self._place([request])
+            return
+        key, stream = model_key(request.model.digest), (terms.camera, terms.operator)
+        ring_frames = RING_FRAMES - 1 + terms.queued_frames
+        self.offload_client.hold(request)
         with self._lock:
-            groups = self.batcher.add(request, now, idle=self.scheduler.idle(request.model))
+            is_quiet = self.scheduler.idle(request.model) and not self.balancer.offload_cost_ns(key)
+            groups = self.batcher.add(
+                stream,
+                request,
+                now,
+                deadline_ns=request.deadline_ns,
+                at_once=is_quiet or request.holds_frame or self.balancer.is_overloaded(key, now),
+                items=len(request.pictures),
+                ring_frames=ring_frames,
+                options=request.options,
+            )
             held = not any(request in group for group in groups)
             wake = held and self._is_earlier(self.batcher.next_ns)
         for requests in groups:
             self._place(requests)
-        if held:
-            self.offload_client.detach(request)
+        self.offload_client.free_ring(stream, ring_frames)
         if wake:
             self.transport.wake()
 
@@ -261,8 +290,13 @@ class Member:
             return self.balancer.pressures(time.monotonic_ns())
 
     def _place(self, requests: list[Request]) -> None:
-        group = self.offload_client.register(requests)
+        first, hold_ns = requests[0], 0
+        if first.holds_frame and (terms := first.terms) is not None:
+            period_ns = self.batcher.period_ns((terms.camera, terms.operator))
+            hold_ns = period_ns * (RING_FRAMES - 2 + terms.queued_frames)
+        group = self.offload_client.register(requests, hold_ns)
         if not self._step(lambda balancer, now: balancer.route(group, now), unless=group.id):
+            self._routed_ns = time.monotonic_ns()
             self.offload_client.prepare(group)
 
     def status(self) -> MemberStatus:
@@ -271,7 +305,6 @@ class Member:
         assert node is not None
         counters = self.transport.counters()
         streams = stream_statuses(node.snapshot())
-        seen, view = self.seen()
         now = time.monotonic_ns()
         emulated = node.config.emulated
         workers = [] if node.supervisor is None else list(map(node.supervisor.status, node.feeds))
@@ -312,31 +345,51 @@ class Member:
             ),
             streams=streams,
             goodput=goodput(streams),
-            links=[self._link(p, seen.get(p.number), now, view) for p in self.peers()],
-            view=sorted(view),
+            links=self.links(),
+            view=sorted(self.seen()[1]),
+            link_mbps=round(self._link_rate.bps / 1e6, 1),
             control_bytes=counters["bytes_sent"] + counters["bytes_received"],
             refused_messages=self.refused_messages + sum(counters.get(n, 0) for n in _REFUSED),
         )
 
-    def _link(self, peer: Peer, seen: PeerRecord | None, now_ns: int, view: set[int]) -> LinkStatus:
-        counts = self.offload_client.counts
-        wire_ns = counts.wire_ns.get(peer.number)
-        return LinkStatus(
-            node=peer.node_id,
-            number=peer.number,
-            address=format_address(peer.address),
-            site=peer.site,
-            version=peer.version,
-            certificate_expires=peer.expires.isoformat(),
-            watched=peer.number in view,
-            suspect=seen is not None and seen.avoid_until_ns > now_ns,
-            round_trip_ms=round(seen.srtt_ns / 1e6, 2) if seen and seen.srtt_ns else None,
-            wire_ms=None if wire_ns is None else round(wire_ns / 1e6, 2),
-            sent=counts.sent.get(peer.number, 0),
-            failed=counts.failed.get(peer.number, 0),
-            misbehaved=self.bans.count(peer.number),
-            left_out=self.bans.is_banned(peer.number),
-        )
+    def view(self) -> MembershipView:
+        """Returns the state of this node's certificate and of its offloading."""
+        links = self.links() if self._has_joined else []
+        peers = tuple(convert(link, PeerView, from_attributes=True) for link in links)
+        return structs.replace(self.certificates.view(), peers=peers, link_bps=self._link_rate.bps)
+
+    def links(self) -> list[LinkStatus]:
+        """Returns the state of the link to each peer. Thread-safe after :meth:`join`."""
+        records, view = self.seen()
+        with self._lock:
+            refusals = self.balancer.refusals()
+        counts, now_ns = self.offload_client.counts, time.monotonic_ns()
+        links = []
+        for peer in self.peers():
+            record, wire_ns = records.get(peer.number), counts.wire_ns.get(peer.number)
+            round_trip_ns = 0 if record is None else record.srtt_ns
+            failures = dict(counts.failures.get(peer.number, {}))
+            link = LinkStatus(
+                node=peer.node_id,
+                number=peer.number,
+                address=format_address(peer.address),
+                site=peer.site,
+                version=peer.version,
+                certificate_expires=peer.expires.isoformat(),
+                watched=peer.number in view,
+                suspect=record is not None and record.avoid_until_ns > now_ns,
+                round_trip_ms=round(round_trip_ns / 1e6, 2) if round_trip_ns else None,
+                wire_ms=None if wire_ns is None else round(wire_ns / 1e6, 2),
+                sent=counts.sent.get(peer.number, 0),
+                failed=sum(failures.values()),
+                misbehaved=self.bans.count(peer.number),
+                left_out=self.bans.is_banned(peer.number),
+                refusals=refusals.get(peer.number, {}),
+                failures=failures,
+                passed_over="" if record is None else record.passed_over,
+            )
+            links.append(link)
+        return links
 
     def close(self) -> None:
         """Leaves the cluster and notifies the peers, so that they reroute immediately.
@@ -348,11 +401,16 @@ class Member:
         closing.start()
         closing.join(0.3)
 
+    def ready(self, group: int) -> bool:
+        answers: list[bool] = []
+        self._step(lambda balancer, now: answers.append(balancer.group_ready(group, now)))
+        return answers[0]
+
     def finished(self, group: int, wire_ns: int) -> None:
         self._step(lambda balancer, now: balancer.group_finished(group, now, wire_ns=wire_ns))
 
-    def failed(self, group: int, why: str) -> None:
-        self._step(lambda balancer, now: balancer.group_failed(group, now))
+    def failed(self, group: int, *, own_fault: bool) -> None:
+        self._step(lambda balancer, now: balancer.group_failed(group, now, own_fault=own_fault))
 
     def misbehaved(self, number: int, what: str) -> None:
         self.bans.add_offence(number, what, time.monotonic_ns())
@@ -482,9 +540,10 @@ class Member:
     def _introduce(self, peer: Peer) -> None:
         if not self.bans.is_banned(peer.number):
             site, address = site_number(peer.site), pack_address(peer.address)
+            max_calls = call_limit(peer.calls)
             self._step(
                 lambda balancer, now: balancer.add_peer(
-                    peer.number, site=site, now_ns=now, address=address
+                    peer.number, site=site, now_ns=now, address=address, max_calls=max_calls
                 )
             )
             self._prepare({peer.number})
@@ -511,6 +570,9 @@ class Member:
             self.model_sync.poll(members, here, now_ns)
             self.model_placer.poll(now_ns)
             self._prepare(view)
+            bps = self._link_rate.update([c.sock for c in self.transport.connections()], now_ns)
+            with self._lock:
+                self.balancer.set_link_rate(bps)
             for peer in map(self._peers.get, self.bans.lift_expired(now_ns)):
                 if peer is not None:
                     self._introduce(peer)
@@ -529,7 +591,9 @@ class Member:
         for requests in groups:
             self._place(requests)
         with self._lock:
-            times = (self.balancer.next_timer_ns, self.batcher.next_ns, self._refresh_ns)
+            is_active = self.offload_client.open() or now_ns - self._routed_ns < _TICK_NS
+            tick_ns = now_ns + _TICK_NS if is_active else None
+            times = (self.balancer.next_timer_ns, self.batcher.next_ns, self._refresh_ns, tick_ns)
             self._told_ns = min(at for at in times if at is not None)
             return self._told_ns
 

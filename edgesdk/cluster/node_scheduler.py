@@ -55,6 +55,8 @@ class NodeScheduler(LocalScheduler):
         """Loadable models, with the expected cost in ns of batches of 1, 2, ... items."""
         self.loading: dict[int, int] = {}
         """Models that are being loaded, with the time at which each will be ready."""
+        self.received_bytes: Callable[[int], tuple[int, int]] = super().held_bytes
+        """Implements :meth:`held_bytes`; set once there is a transport."""
         self._lock = threading.Lock()
         self._speed_check = SpeedCheck()
         self._numbers = count(1)
@@ -206,6 +208,9 @@ class NodeScheduler(LocalScheduler):
 
     def slots(self) -> int:
         return self._slots
+
+    def held_bytes(self, sender: int) -> tuple[int, int]:
+        return self.received_bytes(sender)
 
 
 def _number(executor: Executor) -> int:

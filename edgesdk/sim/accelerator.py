@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 
 from edgesdk.balance import LocalScheduler
-from edgesdk.core.sched import Batch, Reservation, Scheduler
+from edgesdk.core.sched import Batch, Reservation, Scheduler, SchedulerFull
 from edgesdk.sim.events import EventQueue
 from edgesdk.sim.hardware import CLASSES, KINDS, MODELS, VARIANTS, variant_number
 
@@ -65,6 +65,11 @@ class SimulatedAccelerator:
         """Returns whether *model*, or the one that it is a variant of, is loaded."""
         return model % len(MODELS) in self.residents
 
+    @property
+    def waiting(self) -> int:
+        """The number of queued jobs."""
+        return len(self._work)
+
     def service_ns(self, model: int, items: int) -> int:
         return self._costs[model][items - 1]
 
@@ -79,26 +84,22 @@ class SimulatedAccelerator:
     def quote(self, model: int, items: int, release_ns: int, deadline_ns: int) -> int | None:
         if not self.has(model):
             return None
-        return self._sched.quote(
-            self._slots[model],
-            items,
-            release_ns=release_ns,
-            deadline_ns=deadline_ns,
-            now_ns=self._engine.now,
-        )
+        when = {"release_ns": release_ns, "deadline_ns": deadline_ns, "now_ns": self._engine.now}
+        try:
+            return self._sched.quote(self._slots[model], items, **when)
+        except SchedulerFull:
+            return None
 
     def reserve(
         self, model: int, items: int, release_ns: int, deadline_ns: int
     ) -> Reservation | None:
         if self.dead or not self.has(model):
             return None
-        reservation = self._sched.reserve(
-            self._slots[model],
-            items,
-            release_ns=release_ns,
-            deadline_ns=deadline_ns,
-            now_ns=self._engine.now,
-        )
+        when = {"release_ns": release_ns, "deadline_ns": deadline_ns, "now_ns": self._engine.now}
+        try:
+            reservation = self._sched.reserve(self._slots[model], items, **when)
+        except SchedulerFull:
+            return None
         if reservation is not None:
             work = self._costs[model][items - 1]
             self._reserved[reservation.id] = work
@@ -123,6 +124,11 @@ class SimulatedAccelerator:
             return False
         self._continue()
         return True
+
+    def interrupt(self, takes_ns: int) -> None:
+        """Prolongs the running batch, whose core does other work for *takes_ns*."""
+        if self._batch:
+            self._runs_until += takes_ns
 
     def backlog_ns(self) -> int:
         """Returns the work that is running, queued or reserved."""
@@ -184,6 +190,9 @@ class SimulatedAccelerator:
     def _complete(self, batch: Batch, takes: int) -> None:
         if self.dead:
             return
+        if (late_ns := self._runs_until - self._engine.now) > 0:
+            self._engine.at(self._runs_until, self._complete, batch, takes + late_ns)
+            return
         self._remember(1.0)
         self._batch = None
         self.executed += len(batch.jobs)
@@ -210,6 +219,8 @@ class AcceleratorView(LocalScheduler):
     def __init__(self, accelerator: SimulatedAccelerator, kind: int, everywhere: bool) -> None:
         self.accelerator = accelerator
         self.loading: dict[int, int] = {}
+        self.received: Counter[int] = Counter()
+        """The bytes of the groups that wait or run here, by their sender's number."""
         self._slots = KINDS if everywhere else CLASSES[kind].slots
 
     def quote(
@@ -254,3 +265,6 @@ class AcceleratorView(LocalScheduler):
 
     def slots(self) -> int:
         return self._slots
+
+    def held_bytes(self, sender: int) -> tuple[int, int]:
+        return self.received[sender], self.received.total()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 
 from edgesdk.balance import (
@@ -19,10 +21,12 @@ from edgesdk.balance import (
     SendMessage,
     Settings,
 )
+from edgesdk.balance.batcher import FrameBatcher
 from edgesdk.core.sched import Reservation
 from edgesdk.errors import EdgeError, MessageError
 from edgesdk.sim.accelerator import INDEX, AcceleratorView
 from edgesdk.sim.hardware import MODELS
+from edgesdk.sim.host import CallSlots, SimulatedHost
 from edgesdk.sim.network import Transfer
 from edgesdk.sim.simulation import MESSAGE_OVERHEAD, RESULT_BYTES, DispatchPolicy, Simulation
 from edgesdk.sim.workload import GroupArrival, seeded
@@ -30,30 +34,41 @@ from edgesdk.sim.workload import GroupArrival, seeded
 _HANDSHAKE_BYTES = 4000  # of both ends: 3,350 of TLS 1.3 with P-256 certificates, the rest of TCP
 _HANDSHAKE_TRIPS = 6  # one way each: SYN, SYN-ACK, hello, flights of both, greeting
 _VIEW = 24
+_RING_FRAMES = 4  # unread frames of a camera, beyond which they are overwritten
+_REFUSAL_BYTES = 100
 _SILENCE_NS = 12_000_000_000  # after which the transport gives a silent peer up
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Visit:
-    """A group on an executor."""
+    """A group on its way to a peer, or there."""
 
-    group: int
+    action: SendGroup
     origin: int
     peer: int
     life: int
     """The incarnation of the origin that sent it."""
-    wire_ns: int
+    wire_ns: int = 0
+    transfer: Transfer | None = None
 
 
 class _Member:
     """One node's run, from its start to its crash."""
 
-    def __init__(self, balancer: Balancer, local: AcceleratorView) -> None:
-        self.balancer = balancer
-        self.local = local
+    def __init__(
+        self, balancer: Balancer, local: AcceleratorView, host: SimulatedHost, calls: CallSlots
+    ) -> None:
+        self.balancer, self.local, self.host, self.calls = balancer, local, host, calls
+        self.batcher: FrameBatcher[int] = FrameBatcher(
+            lambda _, items: local.cost_ns(MODELS[0].number, items),
+            lambda _: balancer.offload_cost_ns(MODELS[0].number),
+        )
+        """Joins the frames of a site, which has one model."""
+        self.unread: Counter[int] = Counter()
+        """The frames in each camera's ring that wait for the host."""
         self.wakes_at = 0
-        self.deliveries: dict[int, tuple[_Visit, Transfer]] = {}
-        """Where a group is expected back from, and its bytes, by group."""
+        self.deliveries: dict[int, _Visit] = {}
+        """Where a group is expected back from, by group."""
         self.visits: dict[int, _Visit | int] = {}
         """By job of the scheduler; a number is a group of this node's own."""
         self.peers: set[int] = set()
@@ -72,10 +87,16 @@ class BalancerPolicy(DispatchPolicy):
             settings = replace(settings, period_ns=round(parameters.gossip_s * 1e9))
         self._settings = settings
         self._deadline_ns = round(parameters.deadline_ms * 1e6)
+        self._frame_ns = round(parameters.frame_cpu_ms * 1e6)
+        self._offload_ns = round(parameters.offload_cpu_ms * 1e6)
+        self.announced_calls = parameters.calls
+        """The transport's limit as the balancers know it."""
         self._lives = [0] * len(simulation.nodes)
         self._members = [self._member(node) for node in range(len(simulation.nodes))]
         self.refused = 0
         """Messages that a balancer did not understand."""
+        self.failures: Counter[str] = Counter()
+        """Accepted groups that came back without results, by reason."""
 
     def start(self) -> None:
         views = draw_views(self.simulation, seeded(self.simulation.parameters.seed, "policy"))
@@ -89,22 +110,54 @@ class BalancerPolicy(DispatchPolicy):
             self._drive(node)
 
     def arrive(self, group: int, arrival: GroupArrival) -> None:
+        member = self._members[arrival.node]
+        if member.unread[arrival.app] >= _RING_FRAMES:
+            self.simulation.ledger.drop(group, "overrun")
+            return
+        member.unread[arrival.app] += 1
+        member.host.run(self._frame_ns * arrival.items, self._dispatch, member, group, arrival)
+
+    def _dispatch(self, member: _Member, group: int, arrival: GroupArrival) -> None:
+        member.unread[arrival.app] -= 1
+        if not self._here(arrival.node, member):
+            return
+        now, groups = self.simulation.engine.now, [[group]]
+        if self.simulation.parameters.device_ms:
+            is_idle = not member.local.accelerator.waiting
+            groups = member.batcher.add(
+                arrival.app,
+                group,
+                now,
+                deadline_ns=arrival.captured_ns + self._deadline_ns,
+                at_once=is_idle or member.balancer.is_overloaded(MODELS[0].number, now),
+            )
+        for joined in groups:
+            self._place(member, joined)
+        self._drive(arrival.node)
+
+    def _place(self, member: _Member, joined: list[int]) -> None:
+        """Routes the groups *joined* as one."""
+        simulation = self.simulation
+        group, arrival = joined[0], simulation.arrivals[joined[0]]
+        if len(joined) > 1:
+            simulation.ledger.joined[group] = joined[1:]
+        items = arrival.items + len(joined) - 1
         self.route(
-            self._members[arrival.node].balancer,
+            member.balancer,
             FrameGroup(
                 id=group,
                 model=self._model(group, arrival),
                 variant=0,
-                items=arrival.items,
+                items=items,
                 captured_ns=arrival.captured_ns,
                 deadline_ns=arrival.captured_ns + self._deadline_ns,
-                payload_bytes=arrival.items * self.simulation.parameters.frame_bytes,
-                app=arrival.app,
+                payload_bytes=items * simulation.parameters.frame_bytes,
+                app=0 if simulation.parameters.device_ms else arrival.app,
                 weight=1.0,
                 reach="cluster",
+                stream=arrival.app + 1,
             ),
         )
-        self._drive(arrival.node)
 
     def route(self, balancer: Balancer, group: FrameGroup) -> None:
         """Lets *balancer* decide where *group* runs."""
@@ -123,17 +176,15 @@ class BalancerPolicy(DispatchPolicy):
                 simulation.ledger.result(visit, simulation.engine.now)
             else:
                 simulation.ledger.drop(visit, "deadline")
-        elif ran:
-            simulation.network.message(node, visit.origin, RESULT_BYTES, self._result, visit)
         else:
-            self._refuse(node, visit, "deadline")
+            self._answer(member, visit, "" if ran else "deadline")
 
     def crashed(self, node: int) -> None:
         simulation = self.simulation
         self._lives[node] += 1
         self._members[node].visits.clear()
         for origin, member in enumerate(self._members):
-            if any(visit.peer == node for visit, _ in member.deliveries.values()):
+            if any(visit.peer == node for visit in member.deliveries.values()):
                 simulation.engine.at(simulation.engine.now + _SILENCE_NS, self._lost, origin, node)
 
     def restarted(self, node: int) -> None:
@@ -158,7 +209,9 @@ class BalancerPolicy(DispatchPolicy):
             local=local,
             rng=seeded(simulation.parameters.seed, "balancer", node, self._lives[node]),
         )
-        return _Member(balancer, local)
+        steal = local.accelerator.interrupt if simulation.parameters.cpu_inference else None
+        host = SimulatedHost(simulation.engine, steal)
+        return _Member(balancer, local, host, CallSlots(simulation.parameters.calls))
 
     def _drive(self, node: int) -> None:
         """Executes the balancer's actions and schedules its next timer."""
@@ -167,7 +220,8 @@ class BalancerPolicy(DispatchPolicy):
         while actions := member.balancer.take_actions():
             for action in actions:
                 self._act(node, member, action, now)
-        wanted = member.balancer.next_timer_ns
+        timers = member.balancer.next_timer_ns, member.batcher.next_ns
+        wanted = min((at for at in timers if at is not None), default=None)
         if wanted is not None and (wanted < member.wakes_at or member.wakes_at <= now):
             member.wakes_at = max(wanted, now + 1)
             self.simulation.engine.at(member.wakes_at, self._wake, node, member, member.wakes_at)
@@ -176,6 +230,8 @@ class BalancerPolicy(DispatchPolicy):
         if instant == member.wakes_at and self._here(node, member):
             member.wakes_at = 0
             member.balancer.run_timers(self.simulation.engine.now)
+            for joined in member.batcher.due(self.simulation.engine.now):
+                self._place(member, joined)
             self._drive(node)
 
     def _here(self, node: int, member: _Member) -> bool:
@@ -200,9 +256,8 @@ class BalancerPolicy(DispatchPolicy):
         elif isinstance(action, SendGroup):
             self._deliver(node, member, action)
         elif isinstance(action, CancelGroup):
-            _, transfer = member.deliveries.pop(action.group.id)
-            if transfer.cancel():
-                simulation.data_bytes -= transfer.size
+            self.failures[action.reason] += 1
+            self._cancel(member, member.deliveries.pop(action.group.id))
         elif isinstance(action, DropGroup):
             simulation.ledger.drop(action.group.id, action.reason)
         elif isinstance(action, LoadModel):
@@ -226,68 +281,85 @@ class BalancerPolicy(DispatchPolicy):
         return False
 
     def _deliver(self, node: int, member: _Member, action: SendGroup) -> None:
-        simulation = self.simulation
-        group = action.group
-        peer = action.peer - 1
-        visit = _Visit(group.id, node, peer, self._lives[node], simulation.engine.now)
-        transfer = simulation.send(
-            node, peer, group.payload_bytes, self._arrived, peer, visit, action.token
-        )
-        member.deliveries[group.id] = (visit, transfer)
+        visit = _Visit(action, node, action.peer - 1, self._lives[node])
+        member.deliveries[action.group.id] = visit
+        member.host.run(self._offload_ns * action.group.items, self._encoded, member, visit)
 
-    def _arrived(self, node: int, visit: _Visit, token: bytes) -> None:
-        simulation = self.simulation
+    def _encoded(self, member: _Member, visit: _Visit) -> None:
+        now = self.simulation.engine.now
+        if not self._is_expected(visit):
+            return
+        if member.balancer.group_ready(visit.action.group.id, now):
+            visit.wire_ns = now
+            member.calls.start(visit.peer, partial(self._transmit, visit))
+        if self._offload_ns:  # otherwise the caller is driving the balancer
+            self._drive(visit.origin)
+
+    def _transmit(self, visit: _Visit) -> bool:
+        if not self._is_expected(visit):
+            return False
+        size = visit.action.group.payload_bytes
+        visit.transfer = self.simulation.send(visit.origin, visit.peer, size, self._arrived, visit)
+        return True
+
+    def _cancel(self, member: _Member, visit: _Visit) -> None:
+        if visit.transfer is not None and visit.transfer.cancel():
+            self.simulation.data_bytes -= visit.transfer.size
+            member.calls.release(visit.peer)
+
+    def _arrived(self, visit: _Visit) -> None:
+        simulation, node, group = self.simulation, visit.peer, visit.action.group
         if not simulation.alive[node]:
             return
         now = simulation.engine.now
         visit.wire_ns = now - visit.wire_ns + simulation.network.latency_ns
         member = self._members[node]
-        reservation = member.balancer.claim(visit.origin + 1, token, now)
+        reservation = member.balancer.claim(visit.origin + 1, visit.action.token, now)
+        member.local.received[visit.origin + 1] += group.payload_bytes
         if reservation is None or not self._claim(node, member, visit, reservation):
-            self._refuse(node, visit, "token")
+            self._answer(member, visit, "token")
+        else:  # decoded beside the device, unless they share a core
+            member.host.run(self._offload_ns * group.items, lambda: None)
         self._drive(node)
 
-    def _refuse(self, node: int, visit: _Visit, why: str) -> None:
-        self.simulation.network.message(node, visit.origin, 100, self._failed, visit, why)
+    def _answer(self, member: _Member, visit: _Visit, failure: str = "") -> None:
+        member.local.received[visit.origin + 1] -= visit.action.group.payload_bytes
+        size = _REFUSAL_BYTES if failure else RESULT_BYTES
+        network = self.simulation.network
+        network.message(visit.peer, visit.origin, size, self._answered, visit, failure)
 
-    def _result(self, visit: _Visit) -> None:
-        if self._expected(visit):
-            simulation = self.simulation
-            simulation.returned(visit.group)
-            self._members[visit.origin].balancer.group_finished(
-                visit.group, simulation.engine.now, wire_ns=visit.wire_ns
-            )
-            self._drive(visit.origin)
+    def _answered(self, visit: _Visit, failure: str) -> None:
+        simulation, member = self.simulation, self._members[visit.origin]
+        group, now = visit.action.group.id, simulation.engine.now
+        if self._lives[visit.origin] == visit.life:
+            member.calls.release(visit.peer)
+        if not self._is_expected(visit):
+            simulation.ledger.duplicates += not failure  # it was already abandoned
+            return
+        del member.deliveries[group]
+        if failure:
+            self.failures[failure] += 1
+            member.balancer.group_failed(group, now)
         else:
-            self.simulation.ledger.duplicates += 1  # it was already abandoned
+            simulation.returned(group)
+            member.balancer.group_finished(group, now, wire_ns=visit.wire_ns)
+        self._drive(visit.origin)
 
-    def _failed(self, visit: _Visit, why: str) -> None:
-        if self._expected(visit):
-            member = self._members[visit.origin]
-            member.balancer.group_failed(visit.group, self.simulation.engine.now)
-            self._drive(visit.origin)
-
-    def _expected(self, visit: _Visit) -> bool:
-        """Whether the origin still waits for this visit; from now on it does not."""
-        node = visit.origin
-        member = self._members[node]
-        if not self.simulation.alive[node] or self._lives[node] != visit.life:
-            return False
-        if visit.group not in member.deliveries or member.deliveries[visit.group][0] is not visit:
-            return False
-        del member.deliveries[visit.group]
-        return True
+    def _is_expected(self, visit: _Visit) -> bool:
+        """Returns whether the origin still waits for this visit."""
+        deliveries = self._members[visit.origin].deliveries
+        is_alive = self.simulation.alive[visit.origin]
+        return is_alive and deliveries.get(visit.action.group.id) is visit
 
     def _lost(self, node: int, peer: int) -> None:
         """The transport of *node* has noticed that *peer* is silent."""
         member = self._members[node]
+        member.calls.reset(peer)
         if not self.simulation.alive[node] or self.simulation.alive[peer]:
             return
         member.peers.discard(peer)
         member.balancer.remove_peer(peer + 1, self.simulation.engine.now)
         self._drive(node)
-        for visit in [visit for visit, _ in member.deliveries.values() if visit.peer == peer]:
-            self._failed(visit, "silent")
 
     def _load(self, node: int, member: _Member, model: int) -> None:
         local = member.local
@@ -342,11 +414,13 @@ class BalancerPolicy(DispatchPolicy):
 
     def _add_peer(self, node: int, peer: int) -> None:
         self._members[node].peers.add(peer)
+        self._members[node].calls.reset(peer)
         self._members[node].balancer.add_peer(
             peer + 1,
             site=self.simulation.nodes[peer].region,
             now_ns=self.simulation.engine.now,
             address=(peer + 1).to_bytes(4, "big"),
+            max_calls=self.announced_calls,
         )
 
 

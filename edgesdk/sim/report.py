@@ -121,9 +121,10 @@ def figures(name: str, simulation: Simulation) -> Figures:
     """Returns the figures of a simulation that has run, under the policy's *name*."""
     parameters, ledger, loads = simulation.parameters, simulation.ledger, simulation.loads
     ends = np.frombuffer(ledger.ends, np.uint8)
-    captured, items, node, model = np.array(
-        [(a.captured_ns, a.items, a.node, a.model) for a in simulation.arrivals], np.int64
-    ).reshape(-1, 4).T  # fmt: skip
+    captured, items, node, model, app = np.array(
+        [(a.captured_ns, a.items, a.node, a.model, a.app) for a in simulation.arrivals], np.int64
+    ).reshape(-1, 5).T  # fmt: skip
+    camera = node * parameters.cameras + app if parameters.device_ms else node
     there = ends != AWAY
     counts = there & (captured >= round(parameters.warm_up_s * 1e9))
     served = np.where(ends == OK, items, 0)
@@ -138,9 +139,10 @@ def figures(name: str, simulation: Simulation) -> Figures:
     accuracy = np.array(ledger.accuracy)
     latencies = np.array(ledger.latency_ns)[counts]
     latencies = np.sort(latencies[latencies > 0])
-    cameras = sorted(goodput(node, counts).values())
+    cameras = sorted(goodput(camera, counts).values())
     models = goodput(model, counts)
     classes = goodput(np.array([n.kind for n in simulation.nodes])[node], counts)
+    names = ["site"] if parameters.device_ms else [kind.name for kind in CLASSES]
     seconds = parameters.duration_s - parameters.warm_up_s
     nodes = len(simulation.nodes)
     return Figures(
@@ -151,7 +153,7 @@ def figures(name: str, simulation: Simulation) -> Figures:
         p10_camera=_rounded(cameras[len(cameras) // 10] if cameras else 1.0),
         worst_model=_rounded(min(models.values(), default=1.0)),
         by_model=[_rounded(value) for value in models.values()],
-        by_class={CLASSES[k].name: _rounded(value) for k, value in classes.items()},
+        by_class={names[k]: _rounded(value) for k, value in classes.items()},
         frames=frames,
         late=int(items[counts & (ends == LATE)].sum()),
         lost=int(items[counts & (ends == LOST)].sum()),

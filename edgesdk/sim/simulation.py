@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from edgesdk.sim.accelerator import SimulatedAccelerator
@@ -29,6 +29,8 @@ class GroupLedger:
         self.duplicates = 0
         self.reasons: Counter[str] = Counter()
         """Groups dropped, by reason."""
+        self.joined: dict[int, Sequence[int]] = {}
+        """For a group that a node has joined with later ones: those, which end with it."""
 
     def deadline_ns(self, group: int) -> int:
         return self._arrivals[group].captured_ns + self._deadline_ns
@@ -41,11 +43,15 @@ class GroupLedger:
         taken = now - self._arrivals[group].captured_ns
         self.latency_ns[group] = taken
         self.ends[group] = OK if taken <= self._deadline_ns else LATE
+        for other in self.joined.get(group, ()):
+            self.result(other, now)
 
     def drop(self, group: int, reason: str) -> None:
         if not self.ends[group]:
             self.ends[group] = DROPPED
             self.reasons[reason] += 1
+            for other in self.joined.get(group, ()):
+                self.drop(other, reason)
 
     def leave(self, group: int) -> None:
         """Records that its camera is down."""
@@ -178,7 +184,8 @@ class Simulation:
 
     def returned(self, group: int) -> None:
         """Records that the values of *group* are back at its camera from another node."""
-        self.offloaded += not self.ledger.ends[group]
+        if not self.ledger.ends[group]:
+            self.offloaded += 1 + len(self.ledger.joined.get(group, ()))
         self.ledger.result(group, self.engine.now)
 
     def _accelerator(self, node: int) -> SimulatedAccelerator:

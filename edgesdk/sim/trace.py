@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.sim.hardware import BATCH, CLASSES, MODELS, PooledCapacity, ServiceTimes
+from edgesdk.sim.hardware import BATCH, CLASSES, MODELS, PooledCapacity
 from edgesdk.sim.workload import (
     Crash,
     GroupArrival,
@@ -22,6 +22,7 @@ from edgesdk.sim.workload import (
     SimulationParameters,
     Workload,
     mix_of,
+    service_times,
 )
 
 __all__ = ["read_trace", "write_trace"]
@@ -133,7 +134,8 @@ def _without_events(header: _Header) -> Workload:
         nodes.append(SimulatedNode(kind, node.region, node.models, node.shifted, node.residents))
     counts = [sum(node.kind == kind for node in nodes) for kind in range(len(CLASSES))]
     pool = PooledCapacity(counts, mix_of([node.models for node in nodes]))
-    return Workload(header.parameters, ServiceTimes(header.scale), pool, nodes, [], [])
+    service = service_times(header.parameters, header.scale)
+    return Workload(header.parameters, service, pool, nodes, [], [])
 
 
 def _add(workload: Workload, row: _Row) -> None:

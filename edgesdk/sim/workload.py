@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from edgesdk.balance.interface import group_size
+from edgesdk.balance.interface import MAX_CALLS, group_size
 from edgesdk.errors import UsageError
-from edgesdk.sim.hardware import CLASSES, KINDS, MODELS, PooledCapacity, ServiceTimes
+from edgesdk.sim.hardware import BATCH, CLASSES, KINDS, MODELS, PooledCapacity, ServiceTimes
 
 
 def seeded(seed: int, *about: object) -> Random:
@@ -34,7 +34,9 @@ _RANGES = {
     "uplink_mbps": (0, 1e6), "burst_s": (0.01, 3600), "duty": (0.01, 0.99), "correlation": (0, 1),
     "diurnal": (0, 0.99), "day_s": (1, 86_400), "crash_share": (0, 1), "crash_at_s": (0, 86_400),
     "crashes_per_minute": (0, 60), "repair_s": (0, 86_400), "shift_at_s": (0, 86_400),
-    "gossip_s": (0, 600),
+    "gossip_s": (0, 600), "device_ms": (0, 60_000), "overlap": (0, 1), "cameras": (1, 1000),
+    "senders": (1, MAX_NODES), "frame_cpu_ms": (0, 1000), "offload_cpu_ms": (0, 1000),
+    "calls": (1, MAX_CALLS),
 }  # fmt: skip
 
 
@@ -73,7 +75,8 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     burst_s: float = 8.0
     duty: float = 0.4
     correlation: float = 0.0
-    """Share of the cameras that follow their region's bursts instead of their own."""
+    """Share of the cameras that follow their region's bursts instead of their own. Of a site:
+    that capture their frames at about the same moments."""
     diurnal: float = 0.0
     """Relative swing of the duty over *day_s*."""
     day_s: float = 60.0
@@ -90,6 +93,23 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     """Period of digests; 0 = the policy's own."""
     everywhere: bool = False
     """Whether every node holds every model."""
+    device_ms: float = 0.0
+    """If not 0, the workload is a site: equal devices, on which one frame takes this long, and one
+    model. Its cameras send every frame, at the rate that *load* requires."""
+    overlap: float = 0.0
+    """Of a site's devices: the share of one frame's time that a batch needs only once."""
+    cameras: int = 8
+    """Of each of a site's senders."""
+    senders: int = 1
+    """The nodes of a site that have cameras."""
+    frame_cpu_ms: float = 0.0
+    """The CPU time that a node spends on each frame of its cameras, wherever it runs."""
+    offload_cpu_ms: float = 0.0
+    """The CPU time that an offloaded frame adds on the sender, and again on the peer."""
+    cpu_inference: bool = False
+    """Whether that CPU time is lost to inference, as on a node with one core and no accelerator."""
+    calls: int = MAX_CALLS
+    """The groups that the transport can have in flight to one peer."""
 
     def __post_init__(self) -> None:
         for name, (low, high) in _RANGES.items():
@@ -101,11 +121,24 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
                 f"duration_s is {self.duration_s:g}; it must be more than the warm-up of "
                 f"{self.warm_up_s:g} s"
             )
+        if self.device_ms and self.senders > self.nodes:
+            raise UsageError(f"senders is {self.senders}; there are only {self.nodes} nodes")
+        if self.device_ms and self.site_fps * self.duration_s > 2_000_000:
+            raise UsageError(
+                f"{self.site_fps:.0f} frames per second for {self.duration_s:g} s would need too "
+                "much memory; simulate at most 2,000,000 frames"
+            )
         if self.nodes * self.duration_s > 2_000_000:
             raise UsageError(
                 f"{self.nodes} nodes for {self.duration_s:g} s would need too much memory; nodes "
                 "times seconds must be at most 2,000,000"
             )
+
+    @property
+    def site_fps(self) -> float:
+        """The frames per second of all cameras of a site."""
+        batch_ms = self.device_ms * (self.overlap + (1 - self.overlap) * BATCH)
+        return self.load * self.nodes * BATCH * 1000 / batch_ms
 
 
 CASES: dict[str, dict[str, float | bool]] = {
@@ -128,7 +161,11 @@ CASES: dict[str, dict[str, float | bool]] = {
     "diurnal": {"diurnal": 0.6, "duration_s": 64.0},
     "everywhere": {"everywhere": True},
     "queued": {"behind_data": True, "nic_mbps": 20.0},
-}
+    "site": {
+        "nodes": 2, "device_ms": 25.0, "nic_mbps": 1000.0, "latency_ms": 0.3, "duration_s": 24.0,
+        "frame_cpu_ms": 1.0, "offload_cpu_ms": 1.0,
+    },
+}  # fmt: skip
 """The parameters in which each named case differs from the reference."""
 
 
@@ -144,6 +181,7 @@ def case(name: str, **changes: object) -> SimulationParameters:
 
 
 _S = 1_000_000_000
+_IN_STEP_NS = 100_000_000  # between the first frames of cameras that one node starts together
 
 
 class GroupArrival(NamedTuple):
@@ -196,6 +234,8 @@ class Workload:
 
 def draw(parameters: SimulationParameters) -> Workload:
     """Draws the workload of these parameters; the same for the same parameters, always."""
+    if parameters.device_ms:
+        return _site(parameters)
     kinds = _kinds(parameters)
     models = [_applications(parameters, number) for number in range(parameters.nodes)]
     pool = PooledCapacity([kinds.count(k) for k in range(len(CLASSES))], mix_of(models))
@@ -206,6 +246,40 @@ def draw(parameters: SimulationParameters) -> Workload:
     return Workload(
         parameters, service, pool, nodes, _arrivals(parameters, nodes), _crashes(parameters)
     )
+
+
+def service_times(parameters: SimulationParameters, scale: float) -> ServiceTimes:
+    """Returns the batch durations of a site's devices, or else the reference's times *scale*."""
+    service = ServiceTimes(scale)
+    if parameters.device_ms:
+        one_ns, overlap = parameters.device_ms * 1e6, parameters.overlap
+        batches = tuple(round(one_ns * (overlap + (1 - overlap) * n)) for n in range(1, BATCH + 1))
+        service.costs = [[batches] * len(MODELS) for _ in CLASSES]
+    return service
+
+
+def _site(parameters: SimulationParameters) -> Workload:
+    """Each arrival is one frame, and its *app* is the camera. Nodes form the groups themselves."""
+    models = (0,) * parameters.cameras
+    nodes = [
+        SimulatedNode(0, number // parameters.region, models, models, (0,))
+        for number in range(parameters.nodes)
+    ]
+    period_ns = round(_S * parameters.senders * parameters.cameras / parameters.site_fps)
+    random = seeded(parameters.seed, "site")
+    arrivals = []
+    for node in range(parameters.senders):
+        for camera in range(parameters.cameras):
+            is_in_step = random.random() < parameters.correlation
+            spread_ns = min(period_ns, _IN_STEP_NS) if is_in_step else period_ns
+            first_ns = round(random.random() * spread_ns)
+            arrivals += [
+                GroupArrival(at_ns, node, camera, 0, 1, at_ns, (at_ns,))
+                for at_ns in range(first_ns, round(parameters.duration_s * _S), period_ns)
+            ]
+    pool = PooledCapacity([len(nodes), *[0] * (len(CLASSES) - 1)], mix_of([models]))
+    service = service_times(parameters, 1.0)
+    return Workload(parameters, service, pool, nodes, sorted(arrivals), _crashes(parameters))
 
 
 def mix_of(models: Sequence[tuple[int, ...]]) -> list[float]:

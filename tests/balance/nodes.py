@@ -122,6 +122,8 @@ class Net:
         """(node, action) of everything but messages."""
         self.sent: list[tuple[int, int, bytes]] = []
         self.pass_on: Callable[[int, int, bytes], bool] = lambda source, target, data: True
+        self.encodes = True
+        """Whether the data of an accepted group is ready at once."""
         self.delivers = False
         """Whether data arrive by themselves, at the pace of the sender's interface."""
         self.into: Callable[[int, int], int] = lambda arrives, takes: arrives
@@ -183,8 +185,10 @@ class Net:
                         self._send(node, action.peer, action.data)
                     else:
                         self.log.append((node, action))
-                    if self.delivers and isinstance(action, SendGroup):
-                        self._deliver(node, action)
+                    if isinstance(action, SendGroup) and self.encodes:
+                        balancer.group_ready(action.group.id, self.now)
+                        if self.delivers:
+                            self._deliver(node, action)
 
     def _send(self, source: int, target: int, data: bytes) -> None:
         self.sent.append((source, target, data))

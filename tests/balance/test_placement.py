@@ -62,14 +62,17 @@ def test_a_node_loads_what_its_peers_miss():
     assert loads[0] == LoadModel(5)
 
 
-def loads_while_a_peer_misses_and_another(**is_like: object) -> list[LoadModel]:
+def loads_while_a_peer_misses_and_another(peers: int = 8, **is_like: object) -> list[LoadModel]:
     balancer, _ = a_node([6])
-    balancer.add_peer(3, site=2, now_ns=0)
+    for number in range(3, peers + 2):
+        balancer.add_peer(number, site=2, now_ns=0)
     loads = []
     for second in range(1, 30):
         now = second * SECOND
         missed = a_state((6,), sequence=second, missed=5, missed_rate=15.0, served=0.1)
         balancer.receive(2, missed, now)
+        for number in range(4, peers + 2):
+            balancer.receive(number, a_state((6,), sequence=second, utilisation=0.95), now)
         keys = (5, 6) if is_like.get("utilisation") is not None else (6,)
         balancer.receive(3, a_state(keys, sequence=second, **is_like), now)
         balancer.run_timers(now)
@@ -84,6 +87,17 @@ def test_what_a_peer_is_loading_is_not_loaded_a_second_time():
 def test_what_an_idle_peer_holds_is_not_loaded_but_what_busy_ones_hold_is():
     assert loads_while_a_peer_misses_and_another(utilisation=0.0) == []
     assert loads_while_a_peer_misses_and_another(utilisation=0.95)[0] == LoadModel(5)
+
+
+def test_a_small_cluster_does_not_wait_for_another_nodes_load():
+    loads = loads_while_a_peer_misses_and_another(peers=2, loading=5, ready_ns=4 * SECOND)
+    assert loads[0] == LoadModel(5)
+
+
+def test_a_slow_device_of_a_small_cluster_loads_a_missed_model():
+    balancer, machine = a_node([6])
+    machine.catalogue[5] = 400 * MS
+    assert misses(balancer, 5, 20) == [LoadModel(5)]
 
 
 def test_of_many_idle_nodes_a_few_load_what_one_of_them_misses():

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import signal
 import subprocess
 import sys
 
@@ -11,6 +12,7 @@ from playwright.sync_api import expect
 from tests.browser.conftest import assert_fits, chromium_path
 from tests.cluster.agents import Cluster
 from tests.cluster.namespaces import Lan, needs_namespaces
+from tests.waiting import wait_for
 
 pytestmark = needs_namespaces
 
@@ -117,6 +119,22 @@ def test_the_cluster_page_has_charts_offloading_and_a_peers_diagnosis(signed_in)
     garage.get_by_role("button", name="Diagnose").press("Enter")
     expect(garage.locator(".steps")).to_contain_text("nothing listens on port 8554")
     assert_fits(page)
+
+
+def test_the_cluster_page_says_why_offloads_came_to_nothing(signed_in, cluster):
+    nvr, desktop = cluster.agents.values()
+    desktop.signal(signal.SIGSTOP)
+    try:
+        wait_for(
+            lambda: any(link["refusals"].get("silent") for link in nvr.status().get("links", ())),
+            "an offer times out",
+        )
+    finally:
+        desktop.signal(signal.SIGCONT)
+    cluster.meet()
+    signed_in.get_by_role("link", name="Cluster").click()
+    expect(signed_in.locator("#offers tbody")).to_contain_text(re.compile(r"nvrdesktop.*silent \d"))
+    assert_fits(signed_in)
 
 
 def test_a_node_that_does_not_answer_is_named(signed_in, cluster):

@@ -13,11 +13,12 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.balance import DropGroup, FrameGroup, SendGroup
-from edgesdk.cluster.codec import OutgoingPicture, execution_key, model_key
+from edgesdk.cluster.codec import OutgoingPicture, OutgoingPlanes, execution_key, model_key
 from edgesdk.cluster.node_scheduler import NodeScheduler
 from edgesdk.cluster.offload import OffloadClient
 from edgesdk.cluster.priority_worker import Priority, PriorityWorker
 from edgesdk.cluster.transport import CallFailure
+from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import PeerFailed
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -44,30 +45,36 @@ class Origin:
         self.local = NodeScheduler(lambda: executors, own)
         self.local.refresh()
         self.told: list[Outcome] = []
-        self.verdicts: list[str] = []
+        self.own_faults: list[bool] = []
         way: Any = SimpleNamespace(
             deliver=lambda *_, done, **__: (
                 done(CallFailure(failure, "ort: broken", sent=True))
                 or SimpleNamespace(cancel=lambda: None)
             )
         )
-        events: Any = SimpleNamespace(failed=lambda group, why: self.verdicts.append(why))
+        events: Any = SimpleNamespace(
+            ready=lambda group: True,
+            failed=lambda group, own_fault: self.own_faults.append(own_fault),
+        )
         peer: Any = lambda number: SimpleNamespace(node_id="peer")  # noqa: E731
         self.client = OffloadClient(self.local, way, events, report=self.told.extend, peer=peer)
 
-    def ask(self, model: Any, picture: Any, **said: Any) -> tuple[FrameGroup, Request]:
+    def ask(self, model: Any, picture: Any, at: int = 1, **said: Any) -> tuple[FrameGroup, Request]:
         terms = Terms("cam", "app", frozenset({"app"}), 1.0, "00", **said)
-        request = Request(-1, model, [picture], FAR, lambda _: None, captured_ns=1, terms=terms)
+        request = Request(-1, model, [picture], FAR, lambda _: None, captured_ns=at, terms=terms)
+        if not terms.interactive:
+            self.client.hold(request)
         return self.client.register([request]), request
 
     def send(self, group: FrameGroup) -> str:
         """Sends *group* to a peer; returns what became of it."""
-        before = len(self.verdicts)
+        before = self.client.counts.failures[7].copy()
         send = self.client.apply(SendGroup(group, 7, b"t" * 16, FAR, FAR))
         assert send is not None
         send()
-        wait_for(lambda: self.verdicts[before:], "the verdict")
-        return self.verdicts[before]
+        wait_for(lambda: len(self.own_faults) > before.total(), "the verdict")
+        (reason,) = self.client.counts.failures[7] - before
+        return reason
 
     def drop(self, group: FrameGroup) -> None:
         drop = self.client.apply(DropGroup(group, "deadline"))
@@ -206,27 +213,69 @@ def test_what_a_peer_waits_for_goes_before_what_nobody_waits_for() -> None:
     worker.close()
 
 
-def test_a_group_is_coded_while_peers_think_about_it_unless_they_have_no_room(cards: Any) -> None:
-    origin, model = Origin(), KnownModel.of(load_card(cards.cells))
+@pytest.mark.parametrize(
+    ("reason", "own_fault"), [("delayed", True), ("overflow", True), ("token", False)]
+)
+def test_only_the_peers_failures_are_held_against_it(cards: Any, reason: str, own_fault) -> None:
+    origin = Origin(reason)
+    group, _ = origin.ask(KnownModel.of(load_card(cards.cells)), ImageRegion(PIXELS, "BGR"))
+    assert origin.send(group) == reason
+    assert origin.own_faults == [own_fault]
+    origin.client.close()
 
-    def seek() -> tuple[FrameGroup, Request]:
-        """A group that was not decided at once."""
-        group, request = origin.ask(model, ImageRegion(PIXELS, "BGR"))
-        origin.client.prepare(group)
-        return group, request
 
-    def coded(request: Request) -> bool:
-        (picture,) = request.pictures
-        return isinstance(picture, OutgoingPicture) and picture.encoded is not None
-
-    _, request = seek()
-    wait_for(lambda: coded(request), "its bytes")
-    for _ in range(40):
-        origin.drop(seek()[0])
-    _, request = seek()
+def settle(origin: Origin) -> None:
+    """Returns once the client's worker has nothing left to do."""
     settled = threading.Event()
     origin.client._worker.submit(Priority.AHEAD, settled.set)
     assert settled.wait(PATIENCE)
-    assert isinstance(request.pictures[0], OutgoingPicture)
-    assert not coded(request)
+
+
+def test_a_clients_image_is_encoded_during_its_offer_unless_peers_have_no_room(cards: Any) -> None:
+    origin, model = Origin(), KnownModel.of(load_card(cards.cells))
+
+    def offer() -> tuple[FrameGroup, Request]:
+        group, request = origin.ask(model, ImageRegion(PIXELS, "BGR"), interactive=True)
+        origin.client.prepare(group)
+        settle(origin)
+        return group, request
+
+    assert offer()[1].pictures[0].encoded is not None
+    for _ in range(5):
+        origin.drop(offer()[0])
+    assert isinstance(offer()[1].pictures[0], ImageRegion)
+    origin.client.close()
+
+
+def test_waiting_frames_are_not_converted_until_the_ring_needs_their_slots(cards: Any) -> None:
+    origin, model = Origin(), KnownModel.of(load_card(cards.cells))
+    requests = []
+    for at in range(1, 6):
+        group, request = origin.ask(model, ImageRegion(PIXELS, "BGR"), at)
+        origin.client.prepare(group)
+        if at == 2:
+            origin.drop(group)
+        origin.client.free_ring(("cam", "00"), 3)
+        requests.append(request)
+    settle(origin)
+    oldest, *others = (request.pictures[0] for request in requests)
+    assert isinstance(oldest, OutgoingPicture)
+    assert oldest.encoded is None
+    assert all(isinstance(image, ImageRegion) for image in others)
+    origin.client.close()
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_a_yuv_frame_is_encoded_from_its_planes_unless_results_are_exact(
+    cards: Any, exact: bool
+) -> None:
+    origin, model = Origin("lost"), KnownModel.of(load_card(cards.large_cells))
+    frame = YuvImage.from_buffer(np.full(64 * 48 * 3 // 2, 128, np.uint8), 64, 48, 64)
+    group, request = origin.ask(model, ImageRegion(frame, "BGR"), exact=exact)
+    assert origin.send(group) == "lost"
+    assert isinstance(request.pictures[0], OutgoingPicture if exact else OutgoingPlanes)
+    # The frame can still run here after the peer has failed.
+    (again,), (original,) = map(model.codec.shrink, (request.pictures, [(frame, "BGR", None)]))
+    assert again.geometry == original.geometry
+    assert np.abs(again.image.astype(int) - original.image).max() <= (0 if exact else 1)
     origin.client.close()

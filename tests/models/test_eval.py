@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import cv2
@@ -14,14 +15,16 @@ import httpx
 import numpy as np
 import pytest
 
+from edgesdk.cluster.codec import OutgoingPlanes, group_codec
 from edgesdk.config import Config, NodeConfig, ServeConfig
 from edgesdk.core.yuv import YuvImage
 from edgesdk.integrations.servers import IntegrationServers
 from edgesdk.listen import free_port
-from edgesdk.models import Codec, load_card
+from edgesdk.models import load_card
 from edgesdk.models.dataset import read_dataset
 from edgesdk.models.registry import CATALOGUE
 from edgesdk.runtime import Node
+from edgesdk.runtime.model_session import KnownModel
 from tests.conftest import Cards
 from tests.waiting import wait_for
 
@@ -221,34 +224,63 @@ def test_eval_and_serve_agree_with_a_plain_onnx_runtime_loop(
     assert over_http == pytest.approx(expected, abs=0.02)
 
 
-def test_resizing_yuv_planes_keeps_the_average_precision(yolox: tuple[Path, Path]) -> None:
-    """The other side converts the same whole frames with FFmpeg first."""
+def map_of_video_frames(
+    yolox: tuple[Path, Path], prepare: Callable[[Any, KnownModel], Any], shifts: int = 1
+) -> float:
+    """Scores the images as 4:2:0 frames, which *prepare* turns into the codec's images.
+
+    The result is the mean over *shifts* crops that start one pixel further in each time, because
+    with so few images, any change of the pixels moves a single score by about 0.004.
+    """
     import av
     import onnxruntime
 
     path, annotations = yolox
-    card = load_card(path)
-    codec = Codec(card, card.variants[0])
+    model = KnownModel.of(load_card(path))
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     session = onnxruntime.InferenceSession(str(path.with_name("yolox_nano.onnx")), options)
 
-    def detect(file: Path, planes: bool) -> list[tuple[str, float, Any]]:
-        photo = cv2.imread(str(file))
+    def detect(file: Path, shift: int) -> list[tuple[str, float, Any]]:
+        photo = cv2.imread(str(file))[shift:, shift:]
         height, width = (side // 2 * 2 for side in photo.shape[:2])
-        frame = av.VideoFrame.from_ndarray(photo[:height, :width], "bgr24").reformat(
-            format="yuv420p"
-        )
-        if planes:
-            pixels = YuvImage.from_buffer(frame.to_ndarray().ravel(), width, height, width)
-        else:
-            pixels = frame.to_ndarray(format="bgr24")
-        feeds, geometries = codec.encode([(pixels, "BGR", None)])
+        frame = av.VideoFrame.from_ndarray(photo[:height, :width].copy(), "bgr24")
+        feeds, geometries = model.codec.encode(prepare(frame.reformat(format="yuv420p"), model))
         outputs = {"output": session.run(None, feeds)[0]}
-        (found,) = codec.decode(outputs, geometries, score=0.01)
-        return list(zip(found.labels, found.scores.tolist(), found.boxes.tolist(), strict=True))
+        (objects,) = model.codec.decode(outputs, geometries, score=0.01)
+        boxes = (objects.boxes + shift).tolist()
+        return list(zip(objects.labels, objects.scores.tolist(), boxes, strict=True))
 
-    whole, planar = (coco_map(annotations, partial(detect, planes=p)) for p in (False, True))
+    return float(np.mean([coco_map(annotations, partial(detect, shift=n)) for n in range(shifts)]))
+
+
+def as_planes(frame: Any, model: KnownModel) -> list[Any]:
+    planes = frame.to_ndarray().ravel()
+    return [(YuvImage.from_buffer(planes, frame.width, frame.height, frame.width), "BGR", None)]
+
+
+def test_resizing_yuv_planes_keeps_the_average_precision(yolox: tuple[Path, Path]) -> None:
+    """The other side converts the same whole frames with FFmpeg first."""
+    whole = map_of_video_frames(
+        yolox, lambda frame, model: [(frame.to_ndarray(format="bgr24"), "BGR", None)]
+    )
+    planar = map_of_video_frames(yolox, as_planes)
     print(f"mAP from converted frames {whole:.4f}, from planes {planar:.4f}")
     assert whole > 0.2
     assert planar == pytest.approx(whole, abs=0.005)
+
+
+@pytest.mark.slow
+def test_offloading_keeps_the_average_precision(yolox: tuple[Path, Path]) -> None:
+    def as_a_peer_gets_it(frame: Any, model: KnownModel) -> Any:
+        codec, group = group_codec(model), SimpleNamespace(id=1, model=1, variant=0)
+        images = codec.detach(as_planes(frame, model), for_jpeg=True)
+        assert isinstance(images[0], OutgoingPlanes)
+        return codec.decode(*codec.encode(group, images, (), exact=False))[0]
+
+    local, offloaded = (
+        map_of_video_frames(yolox, way, 4) for way in (as_planes, as_a_peer_gets_it)
+    )
+    print(f"mAP of local frames {local:.4f}, of offloaded ones {offloaded:.4f}")
+    assert local > 0.2
+    assert offloaded == pytest.approx(local, abs=0.005)
