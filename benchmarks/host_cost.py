@@ -123,9 +123,15 @@ class Bench:
         return f"rtsp://127.0.0.1:{port}/{video.name}?play_count=0"
 
     def agent(
-        self, app: str, uris: Sequence[str], *, isolation: str = "", **tables: Any
+        self,
+        app: str,
+        uris: Sequence[str],
+        *,
+        isolation: str = "",
+        core: int | None = None,
+        **tables: Any,
     ) -> Program:
-        """Starts an agent that runs *app*, written ``FILE:NAME``, on *uris*."""
+        """Starts an agent that runs *app*, written ``FILE:NAME``, on *uris*; only on *core*."""
         name = self.folder / f"node{next(self._numbers)}"
         results = name.with_suffix(".jsonl")
         queue = {"queue": 4} if len(uris) > 1 else {}
@@ -138,6 +144,8 @@ class Bench:
         }
         name.with_suffix(".toml").write_text(tomlkit.dumps(config))
         command = [*EDGESDK, "agent", "--config", str(name.with_suffix(".toml"))]
+        if core is not None:
+            command = ["taskset", "-c", str(core), *command]
         return self.start(*command, output=results, marks=(b'"state":"ok"', b'"state":"late"'))
 
     def cluster(self, size: int) -> list[dict[str, Any]]:
