@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 
 PEER = """
 import sys, time
-sys.path.insert(0, {root!r})
+sys.path.append({root!r})  # behind the installed edgesdk, which has the native module
 from edgesdk.cluster.pki import Credentials
 from tests.cluster.impostor import Impostor
 with Impostor(Credentials.load({bundle!r}), {model}, [("127.0.0.1", {port})]):
@@ -89,7 +89,11 @@ class Pair:
         model = int(load_card(Path(card)).digest[:16], 16)
         code = PEER.format(root=str(ROOT), bundle=str(other), model=model, port=port)
         self.peer = subprocess.Popen(
-            [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [sys.executable, "-c", code],
+            cwd=folder,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         assert self.peer.stdout is not None
         assert self.peer.stdout.readline() == "up\n"

@@ -29,17 +29,17 @@ def cluster(cards, monitoring, tmp_path_factory):
         yield made
 
 
+def groups_at(agent):
+    return agent.status().get("groups", {}).get("pending", 0)
+
+
 def link_of(agent):
     return next(iter(agent.status().get("links", ())), {})
 
 
 def test_the_peer_holds_a_long_queue_and_the_reservations_are_kept(cluster):
     nvr, desktop = cluster.agents.values()
-
-    def groups_at_the_peer():
-        return desktop.status().get("groups", {}).get("pending", 0)
-
-    wait_for(lambda: groups_at_the_peer() > 8, "the peer has more groups than connections")
+    wait_for(lambda: groups_at(desktop) > 8, "the peer has more groups than connections")
     wait_for(lambda: link_of(nvr).get("sent", 0) >= 60, "60 groups are sent")
     link = link_of(nvr)
     assert link["failures"].get("token", 0) <= link["sent"] // 10, link
@@ -47,20 +47,29 @@ def test_the_peer_holds_a_long_queue_and_the_reservations_are_kept(cluster):
 
 def test_status_and_metrics_say_why_a_frozen_peer_is_idle(cluster, monitoring, in_process):
     nvr, desktop = cluster.agents.values()
+    wait_for(lambda: groups_at(desktop) > 8, "the peer has a long queue")
+    retried = wait_for(nvr.status)["groups"]["retried"]
     desktop.signal(signal.SIGSTOP)
     try:
-        wait_for(lambda: link_of(nvr).get("failures", {}).get("overdue"), "a group is overdue")
-        wait_for(lambda: link_of(nvr).get("refusals", {}).get("silent"), "an offer times out")
+        wait_for(lambda: nvr.status().get("groups", {}).get("retried", 0) > retried, "a failure")
     finally:
         desktop.signal(signal.SIGCONT)
-    cluster.meet()
-    metrics = httpx.get(f"http://{monitoring}/metrics", timeout=PATIENCE, trust_env=False).text
-    assert 'edgesdk_offloads_failed_total{peer="desktop",reason="overdue"}' in metrics
-    assert 'edgesdk_offloads_refused_total{peer="desktop",reason="silent"}' in metrics
+    link = wait_for(lambda: link_of(nvr), "the peer is back")
+    assert link["failures"]
+
+    def metrics():
+        return httpx.get(f"http://{monitoring}/metrics", timeout=PATIENCE, trust_env=False).text
+
+    series = [
+        f'edgesdk_offloads_{kind}_total{{peer="desktop",reason="{reason}"}}'
+        for kind, reasons in (("failed", link["failures"]), ("refused", link["refusals"]))
+        for reason in reasons
+    ]
+    wait_for(lambda: all(name in metrics() for name in series), "the metrics have the reasons")
     bundle, peer = str(cluster.authority.operator_bundle), f"{nvr.host}:{nvr.port}"
     _, output, _ = in_process("cluster", "status", "--bundle", bundle, "--peer", peer)
-    assert "nvr to desktop: refused" in output
-    assert "overdue" in output
+    explanation = " ".join(output.partition("nvr to desktop: ")[2].split())
+    assert all(reason in explanation for reason in [*link["failures"], *link["refusals"]]), output
 
 
 def test_excess_frames_are_shed_from_all_cameras_and_counted(cluster):

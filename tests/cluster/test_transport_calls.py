@@ -365,6 +365,7 @@ def test_closing_ends_every_call_once(cluster, start_node, peer):
 def test_the_interpreter_ends_with_connections_open(cluster, peer):
     code = """
 import sys
+sys.path.append("..")  # behind the installed edgesdk, which has the native module
 from tests.cluster.transport_nodes import Call, Recorder
 from tests.cluster.transport_processes import There
 from edgesdk.cluster.pki import Credentials
@@ -378,7 +379,6 @@ print("answered", flush=True)
     done = subprocess.run(
         [sys.executable, "-c", code, str(cluster.bundle(9)), str(peer.port)],
         cwd=root / "tests",
-        env={**os.environ, "PYTHONPATH": str(root)},
         capture_output=True,
         text=True,
         timeout=PATIENCE,
