@@ -113,12 +113,12 @@ class FrameBatcher(Generic[Frame]):
         if one_ns and self._cost_ns(frame, 4) <= 4 * one_ns * _BATCH_GAIN:
             return size(cost_ns=partial(self._cost_ns, frame), most=GROUP_MAX)
         wait_ns = min(int(left_ns * _OFFLOAD_WAIT), _OFFLOAD_WAIT_NS)
-        most = min(GROUP_MAX, ring_frames, 1 + wait_ns // period_ns)
-        if most <= 1 or not (one_ns := self._offload_cost_ns(frame)):
+        max_frames = min(GROUP_MAX, ring_frames, 1 + wait_ns // period_ns)
+        if max_frames <= 1 or not (one_ns := self._offload_cost_ns(frame)):
             return 1
         # A group that keeps a device for long would make the other cameras' frames late.
-        most = min(most, max(1, wait_ns // (2 * one_ns)))
-        return size(cost_ns=lambda items: items * one_ns, most=most)
+        max_frames = min(max_frames, max(1, wait_ns // (2 * one_ns)))
+        return size(cost_ns=lambda items: items * one_ns, most=max_frames)
 
     def _stream(self, key: Hashable) -> _Stream[Frame]:
         stream = self._streams.get(key)

@@ -15,8 +15,8 @@ from edgesdk.cluster.interfaces import interface_bps
 _TCP_INFO = struct.Struct("=7x B 112x Q 32x Q")
 _APP_LIMITED = 1
 _MEMORY_NS = 10_000_000_000
-_LEAST_BYTES = 64 << 10  # less says more about the round-trip time than about the rate
-_LEAST_BPS = 1e5
+_MIN_SAMPLE_BYTES = 64 << 10  # less says more about the round-trip time than about the rate
+_MIN_BPS = 1e5
 
 
 class RateSample(NamedTuple):
@@ -36,7 +36,7 @@ def estimate_bps(samples: Iterable[RateSample], interface: float | None, assumed
     recent = list(samples)
     fastest = max((sample.bps for sample in recent), default=0.0)
     if any(sample.was_full for sample in recent):
-        return max(_LEAST_BPS, min(fastest, interface or fastest))
+        return max(_MIN_BPS, min(fastest, interface or fastest))
     return interface or max(fastest, assumed)
 
 
@@ -75,7 +75,7 @@ class LinkRate:
             self._interfaces[address] = interface_bps(address)
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         flags, acknowledged, rate = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
-        if rate and acknowledged - sampled_bytes >= _LEAST_BYTES:
+        if rate and acknowledged - sampled_bytes >= _MIN_SAMPLE_BYTES:
             self._samples.append(RateSample(now_ns, 8.0 * rate, not flags & _APP_LIMITED))
             sampled_bytes = acknowledged
         self._acknowledged[sock] = sampled_bytes

@@ -87,11 +87,11 @@ class OffloadServer:
             try:
                 # A group that ran on another device than the model's first has its own execution.
                 ran = replace(outcome.execution or model.execution(), node=self._node)
-                body, made = pack_outcome(outcome, ran, incoming.header.codec)
+                body, provenance = pack_outcome(outcome, ran, incoming.header.codec)
             except EdgeError as error:
                 self._refuse(incoming, "unsendable", str(error))
                 return
-            if incoming.reply(body, made):
+            if incoming.reply(body, provenance):
                 self.counts["returned"] += 1
             else:
                 self.counts["refused"] += 1

@@ -81,15 +81,15 @@ def pack_frame(
 
 
 def read_call(
-    connection: Readable, *, patience: float, header_seconds: float
+    connection: Readable, *, idle_seconds: float, header_seconds: float
 ) -> tuple[int, bytes, CallHeader, int] | None:
     """Returns a call's time left in microseconds, its token, its header and the payload's length.
 
-    Waits *patience* seconds for it to begin; None if the connection ends before. Raises
+    Waits *idle_seconds* for it to begin; None if the connection ends before. Raises
     MalformedMessage.
     """
     try:
-        lengths = connection.read(_LENGTHS.size, time.monotonic() + patience)
+        lengths = connection.read(_LENGTHS.size, time.monotonic() + idle_seconds)
     except OSError:
         return None
     header_size, size = _LENGTHS.unpack(lengths)
@@ -99,27 +99,27 @@ def read_call(
 
 
 def read_answer(
-    connection: Readable, token: bytes, most: int, deadline: float
+    connection: Readable, token: bytes, max_bytes: int, deadline: float
 ) -> tuple[int, AnswerHeader, bytes]:
     """Returns the time in microseconds that the peer took, its header and its payload.
 
-    most: bytes that the payload may have. Raises MalformedMessage.
+    max_bytes: bytes that the payload may have. Raises MalformedMessage.
     """
-    header_size, size = _answer_lengths(connection.read(_LENGTHS.size, deadline), most)
+    header_size, size = _answer_lengths(connection.read(_LENGTHS.size, deadline), max_bytes)
     held_us, echoed, header = _unpack_answer_header(connection.read(header_size, deadline))
     if echoed != token:
         raise MalformedMessage("a response belongs to another call")
     return held_us, header, connection.read(size, deadline) if size else b""
 
 
-def take_answer(received: bytearray, most: int) -> CallAnswer | None:
+def take_answer(received: bytearray, max_bytes: int) -> CallAnswer | None:
     """Removes the first answer from *received* and returns it; None while it is incomplete.
 
-    most: bytes that the payload may have. Raises MalformedMessage.
+    max_bytes: bytes that the payload may have. Raises MalformedMessage.
     """
     if len(received) < _LENGTHS.size:
         return None
-    header_size, size = _answer_lengths(received, most)
+    header_size, size = _answer_lengths(received, max_bytes)
     body_at = _LENGTHS.size + header_size
     if len(received) < body_at + size:
         return None
@@ -133,11 +133,11 @@ def _check_header_size(size: int) -> None:
         raise MalformedMessage(f"a header of {size} bytes exceeds the limit of {MAX_HEADER_BYTES}")
 
 
-def _answer_lengths(data: bytes | bytearray, most: int) -> tuple[int, int]:
+def _answer_lengths(data: bytes | bytearray, max_bytes: int) -> tuple[int, int]:
     header_size, size = _LENGTHS.unpack_from(data)
     _check_header_size(header_size)
-    if size > most:
-        raise MalformedMessage(f"a response of {size} bytes exceeds the limit of {most}")
+    if size > max_bytes:
+        raise MalformedMessage(f"a response of {size} bytes exceeds the limit of {max_bytes}")
     return header_size, size
 
 

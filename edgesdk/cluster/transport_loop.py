@@ -16,19 +16,19 @@ class SocketLoop:
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
-        self._ring, self._rung = socket.socketpair()
-        for end in (self._ring, self._rung):
+        self._wake_writer, self._wake_reader = socket.socketpair()
+        for end in (self._wake_writer, self._wake_reader):
             end.setblocking(False)
-        self.add(self._rung, self._hear_ring)
+        self.add(self._wake_reader, self._drain_wakeups)
         self._posted: deque[Callable[[], object]] = deque()
 
     def add(self, sock: socket.socket, ready: Callable[[int], object]) -> None:
         """Has *ready* called with the event mask whenever *sock* is readable."""
         self._selector.register(sock, selectors.EVENT_READ, ready)
 
-    def watch_writes(self, sock: socket.socket, wanted: bool) -> None:
+    def watch_writes(self, sock: socket.socket, enabled: bool) -> None:
         """Sets whether *sock* is also reported when it is writable."""
-        events = selectors.EVENT_READ | (selectors.EVENT_WRITE if wanted else 0)
+        events = selectors.EVENT_READ | (selectors.EVENT_WRITE if enabled else 0)
         self._selector.modify(sock, events, self._selector.get_key(sock).data)
 
     def remove(self, sock: socket.socket) -> None:
@@ -42,7 +42,7 @@ class SocketLoop:
     def knock(self) -> None:
         """Ends the current or the next :meth:`wait`."""
         with suppress(OSError):
-            self._ring.send(b"\0")
+            self._wake_writer.send(b"\0")
 
     def wait(self, seconds: float) -> list[tuple[selectors.SelectorKey, int]]:
         """Returns the ready sockets. Each key's ``data`` is its callback."""
@@ -55,9 +55,9 @@ class SocketLoop:
 
     def close(self) -> None:
         self._selector.close()
-        self._ring.close()
-        self._rung.close()
+        self._wake_writer.close()
+        self._wake_reader.close()
 
-    def _hear_ring(self, mask: int) -> None:
+    def _drain_wakeups(self, mask: int) -> None:
         with suppress(OSError):
-            self._rung.recv(4096)
+            self._wake_reader.recv(4096)

@@ -263,7 +263,9 @@ class CallServer:
         return True
 
     def _serve_one(self, session: _Session) -> bool:
-        found = read_call(session.stream, patience=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS)
+        found = read_call(
+            session.stream, idle_seconds=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS
+        )
         if found is None:
             return False
         left_us, token, call, payload_size = found

@@ -50,7 +50,7 @@ def frame(fields: Any, payload: bytes = b"") -> Any:
 
 
 def called(wire: Any) -> Any:
-    return read_call(wire, patience=1, header_seconds=1)
+    return read_call(wire, idle_seconds=1, header_seconds=1)
 
 
 side = st.integers(1, 1 << 14)
