@@ -235,6 +235,7 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         accuracy: Below 1, allows graceful degradation down to this share of full accuracy.
         isolation: Where its own code runs: ``"process"`` (a supervised worker) or ``"thread"``
             (the agent). Default: ``"process"`` if it arrived over the network, else ``"thread"``.
+            Either way it can read the node's keys and camera passwords.
         memory: With process isolation: the memory limit of its worker and all of the worker's
             children, such as ``"500MB"``. Default: 2 GB, or half of the RAM if that is less.
         timeout: With process isolation: the time limit of one operator call. Default: 10 s, or

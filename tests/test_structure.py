@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 # What each part may import of edgesdk.
 BASE = {"errors", "values", "redaction", "records", "core"}
 BASE |= {"durations", "files", "spreadsheet", "toml"}  # these know of nothing
-BASE |= {"deprecated", "stores", "verbs"}
+BASE |= {"deprecated", "private_keys", "stores", "verbs"}
 SURFACES = {"cli", "schemas", "__init__", "__main__"}  # these may import all
 ALLOWED = {
     "deprecated": set(),
@@ -28,6 +28,7 @@ ALLOWED = {
     "files": set(),
     "spreadsheet": set(),
     "verbs": set(),
+    "private_keys": set(),
     "toml": {"errors", "redaction"},
     "records": {"errors", "redaction"},
     "log": {"redaction"},

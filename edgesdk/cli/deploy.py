@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, TextIO
 
 from typer import Argument, Exit, Option
 
@@ -12,6 +12,7 @@ from edgesdk import deployment
 from edgesdk.cli.display import print_table
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
 from edgesdk.deployment.health import WATCH_S
+from edgesdk.durations import format_size
 from edgesdk.errors import UsageError
 from edgesdk.records import print_line
 
@@ -50,10 +51,15 @@ def deploy(
     bundle: Bundle = None,
     peer: Peers = None,
     as_json: Json = False,
+    dry_run: Annotated[
+        bool, Option("--dry-run", help="List the files to upload, and contact no node.")
+    ] = False,
 ) -> None:
     """Deploy an application to the cameras that the cluster's nodes have.
 
     Nodes are updated one by one. At the first failure the rollout stops, with exit code 1.
+    Private keys, hidden files, virtual environments and node state are never uploaded.
+    The application can read the keys and camera passwords of the nodes that run it.
 
     \b
     Example:
@@ -62,6 +68,16 @@ def deploy(
     """
     if rollback and (cameras or where or name or memory or timeout):
         raise UsageError("--rollback restores the cameras and limits too; give only the name")
+    if rollback and dry_run:
+        raise UsageError("--dry-run lists the files to upload, and --rollback uploads none")
+    if dry_run:
+        report = deployment.preview(
+            app, cameras=cameras or (), where=where, name=name, memory=memory, timeout=timeout
+        )
+        if not as_json:
+            _list_files(report, sys.stdout)
+        _finish(report, as_json)
+        return
     cluster = deployment.connect(bundle, peer)
     if rollback:
         report = deployment.rollback(cluster, app, watch=watch, on_node=_show)
@@ -77,6 +93,7 @@ def deploy(
             watch=watch,
             allow_empty=allow_empty,
             on_node=_show,
+            on_packed=lambda listing: _list_files(listing, sys.stderr),
         )
     _finish(report, as_json)
 
@@ -113,6 +130,9 @@ def apps(bundle: Bundle = None, peer: Peers = None, as_json: Json = False) -> No
     ]
     print_table(("app", "node", "origin", "version", "state", "cameras", "failed", "error"), rows)
     _list(report.missing | report.notes)
+    for node, warnings in report.exposed.items():
+        for warning in warnings:
+            print(f"{node}: warning: {warning}")
 
 
 def cameras(
@@ -140,6 +160,13 @@ def cameras(
 def _list(notes: Mapping[str, str]) -> None:
     for subject, note in notes.items():
         print(f"{subject}: {note}")
+
+
+def _list_files(report: deployment.DeploymentReport, out: TextIO) -> None:
+    for path, size in report.files.items():
+        print(f"upload     {path} ({format_size(size)})", file=out)
+    for path, reason in report.left_out.items():
+        print(f"leave out  {path}: {reason}", file=out)
 
 
 def _show(one: deployment.NodeOutcome) -> None:

@@ -18,7 +18,7 @@ from edgesdk.deployment.documents import (
     DeploymentReport,
     NodeOutcome,
 )
-from edgesdk.deployment.rollout import deploy, rollback, undeploy
+from edgesdk.deployment.rollout import deploy, preview, rollback, undeploy
 from edgesdk.deployment.survey import connect, list_applications, list_cameras
 
 __all__ = [
@@ -31,6 +31,7 @@ __all__ = [
     "deploy",
     "list_applications",
     "list_cameras",
+    "preview",
     "rollback",
     "undeploy",
 ]

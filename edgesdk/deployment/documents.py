@@ -40,6 +40,7 @@ class ApplicationsReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         missing: By node, why it did not answer.
         notes: By application, what an administrator should do about it.
+        exposed: By node, a warning for each stored program that contains secrets.
     """
 
     schema: Literal[1] = 1
@@ -47,6 +48,7 @@ class ApplicationsReport(msgspec.Struct, frozen=True, kw_only=True):
     applications: list[ApplicationStatus]
     missing: dict[str, str] = {}
     notes: dict[str, str] = {}
+    exposed: dict[str, list[str]] = {}
 
 
 class ClusterCamera(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +107,9 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
         cameras: The patterns of its cameras, and *where* their query.
         complete: False if the rollout stopped at a failure.
         summary: The result and the next step, as a sentence.
+        files: The size in bytes of each uploaded file, by its path in the program.
+        left_out: Why a file or folder was not uploaded, by its path.
+        dry_run: Nothing was uploaded, and no node was contacted.
     """
 
     schema: Literal[1] = 1
@@ -116,14 +121,19 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool
     nodes: list[NodeOutcome]
     summary: str
+    files: dict[str, int] = {}
+    left_out: dict[str, str] = {}
+    dry_run: bool = False
 
 
 class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
-    """The response to ``deploy.status``. *programs* tells whether the node has opted in."""
+    """The response to ``deploy.status``. *programs* tells whether the node has opted in.
+    *exposed* has a warning for each stored program that contains secrets."""
 
     programs: bool
     applications: list[ApplicationStatus]
     records: list[SignedRecord]
+    exposed: list[str] = []
 
 
 class TrialRequest(msgspec.Struct, frozen=True):

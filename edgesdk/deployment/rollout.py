@@ -19,10 +19,10 @@ from edgesdk.deployment.documents import (
     TrialRequest,
 )
 from edgesdk.deployment.health import WATCH_S
-from edgesdk.deployment.packing import pack_application
+from edgesdk.deployment.packing import PackedApplication, pack_application
 from edgesdk.deployment.records import DeploymentRecord, Release, converted, sign
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
-from edgesdk.durations import SIZE_FORM, parse_size
+from edgesdk.durations import SIZE_FORM, format_size, parse_size
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.runtime.programs import PackedProgram, upload_program
 
@@ -48,6 +48,7 @@ def deploy(
     watch: float = WATCH_S,
     allow_empty: bool = False,
     on_node: OnNode = lambda outcome: None,
+    on_packed: Callable[[DeploymentReport], object] = lambda report: None,
 ) -> DeploymentReport:
     """Deploys or updates an application, one node at a time, and stops at the first failure.
 
@@ -64,6 +65,7 @@ def deploy(
         watch: The longest time in seconds to watch the first frames on each node.
         allow_empty: Deploy even if no camera matches yet.
         on_node: Called with each node's outcome as soon as it is known.
+        on_packed: Called with the result of :func:`preview` before anything is uploaded.
 
     Returns:
         The outcome on each node. ``complete`` is false if a node failed.
@@ -74,7 +76,9 @@ def deploy(
     """
     patterns, limits = patterns_of(cameras), _limits(memory, timeout)
     packed = pack_application(app)
-    name = _checked_name(packed.name if name is None else name)
+    listing = _listing(packed, name, patterns, where)
+    on_packed(listing)
+    name = listing.app
     rollout = _Rollout(cluster, "deploy", name, on_node)
     rollout.check_name_is_free()
     record, where = rollout.record, where.strip()
@@ -97,7 +101,45 @@ def deploy(
         allow_empty |= any(why != TOO_OLD for why in rollout.survey.missing.values())
     else:
         allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
-    return rollout.run(release, watch, program, allow_empty=allow_empty)
+    report = rollout.run(release, watch, program, allow_empty=allow_empty)
+    return replace(report, files=program.files, left_out=program.left_out)
+
+
+def preview(
+    app: str,
+    *,
+    cameras: Sequence[str] = (),
+    where: str = "",
+    name: str | None = None,
+    memory: str | None = None,
+    timeout: float | None = None,
+) -> DeploymentReport:
+    """Returns the version and the files that :func:`deploy` would upload with these arguments, and
+    those that it would leave out. Contacts no node. Raises EdgeError as :func:`deploy` does."""
+    patterns = patterns_of(cameras)
+    _limits(memory, timeout)
+    return _listing(pack_application(app), name, patterns, where)
+
+
+def _listing(
+    packed: PackedApplication, name: str | None, patterns: Sequence[str], where: str
+) -> DeploymentReport:
+    name, program = _checked_name(packed.name if name is None else name), packed.program
+    content = f"{_counted(len(program.files), 'file')}, {format_size(len(program.data))} packed"
+    return DeploymentReport(
+        command="deploy",
+        app=name,
+        version=program.sha256,
+        cameras=list(patterns),
+        where=where.strip(),
+        complete=True,
+        nodes=[],
+        summary=f"dry run: {name} would be at version {program.sha256[:12]} "
+        f"({content if program.data else 'an installed module'}); nothing was uploaded",
+        files=program.files,
+        left_out=program.left_out,
+        dry_run=True,
+    )
 
 
 def rollback(

@@ -23,7 +23,7 @@ from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError, SinkError
 from edgesdk.graph.place import DEPLOYED_FOLDER
 from edgesdk.models.remote import in_daemon_thread
-from edgesdk.runtime.programs import ProgramStore
+from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.verbs import Verb
 
@@ -60,6 +60,7 @@ class DeploymentService:
         self._started, self._stopping, self._wake = (threading.Event() for _ in range(3))
         self._store = store = DeploymentStore(state, credentials)
         self._programs = programs = ProgramStore(state / DEPLOYED_FOLDER, store.versions)
+        self._uploaded = ProgramStore(state / UPLOADED_FOLDER)
         self._exchange = exchange = PeerExchange(credentials, peers, store, programs)
         name = credentials.node_id
         self._cameras = NodeCameras(name, agent, probe, exchange)
@@ -109,6 +110,8 @@ class DeploymentService:
         self._wake.set()
 
     def _follow(self) -> None:
+        for warning in self._exposed():
+            log.warning("%s", warning)
         while True:
             self._wake.wait(_PULL_S)
             if self._stopping.wait(_GATHER_S):
@@ -142,7 +145,18 @@ class DeploymentService:
             programs=self._agent.own_config.node.programs,
             applications=self._installer.statuses(),
             records=[entry.signed for entry in self._store.entries.values()],
+            exposed=self._exposed(),
         )
+
+    def _exposed(self) -> list[str]:
+        """Returns a warning for each stored program that contains secrets."""
+        return [
+            f"the program in {folder} contains a private key or other credentials: "
+            f"{', '.join(map(repr, names[:10]))}. This node does not pass it on, but other nodes "
+            "may have read it. Replace these secrets: see 'Keys that deploy uploaded' in "
+            "docs/upgrade.md"
+            for folder, names in (self._programs.exposed() | self._uploaded.exposed()).items()
+        ]
 
     def _put(self, body: Any) -> int:
         self._agent.check_accepts_programs()

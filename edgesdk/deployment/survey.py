@@ -100,7 +100,10 @@ def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
         elif app in survey.untrusted:
             notes[app] = f"{survey.untrusted[app]}; nodes cannot catch up until you deploy again"
     rows.sort(key=lambda row: (row.app, row.node))
-    return ApplicationsReport(applications=rows, missing=survey.missing, notes=notes)
+    exposed = {node: one.exposed for node, one in survey.inventories.items() if one.exposed}
+    return ApplicationsReport(
+        applications=rows, missing=survey.missing, notes=notes, exposed=exposed
+    )
 
 
 def list_cameras(

@@ -85,6 +85,10 @@ class JobCluster:
                 found[node] = found.get(node, 0.0) - job.need
         return found
 
+    def check_program(self, address: str) -> None:
+        """Raises ProgramError if the application at *address* cannot be uploaded."""
+        ProgramSender(self._ask).pack([address])
+
     def add(self, job: ClusterJob) -> None:
         self._jobs[job.name] = job
         self._fetched.append(job.name)
@@ -220,6 +224,7 @@ class ClusterJob(JobProcess):
         self._copy_script(program)
         script = program.script is not None
         self.address = f"{self.folder}/{program.address}" if script else program.address
+        self._cluster.check_program(self.address)
         self.program, self.fps, self.keyframes = program.name, fps, self._samples_keyframes()
         self.cameras = {f"c{camera}": uri for camera, uri in cameras.items()}
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from edgesdk.errors import PortalError
 from edgesdk.graph import Application, load_application
+from edgesdk.private_keys import holds_private_key
 from edgesdk.scripts.sandbox import check_sandbox
 
 __all__ = ["Program", "Programs", "script_name"]
@@ -82,8 +83,8 @@ class Programs:
     def add_script(self, name: str, text: bytes) -> None:
         """Stores an OpenCV script under *name* without running it, replacing an earlier version.
 
-        Raises PortalError for an invalid name or invalid Python, and ProgramError if this machine
-        has no sandbox.
+        Raises PortalError for an invalid name, invalid Python or a private key in it, and
+        ProgramError if this machine has no sandbox.
         """
         check_sandbox()
         if not _NAME.fullmatch(name) or name in self._found:
@@ -96,6 +97,11 @@ class Programs:
         except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
             line = f"line {error.lineno}: " if isinstance(error, SyntaxError) else ""
             raise PortalError(f"{name}.py, {line}{error.args[0]}") from None
+        if holds_private_key(text):
+            raise PortalError(
+                f"{name}.py contains a private key, which jobs would copy to other machines; "
+                "remove it from the script"
+            )
         self._folder.mkdir(mode=0o700, exist_ok=True)
         beside = self._folder / f"{name}.new"
         beside.write_bytes(text)

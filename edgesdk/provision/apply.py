@@ -83,7 +83,8 @@ def apply_plan(
     """Manages *machines* until *stop* is set or the duration ends, and returns *document* with the
     final state. Results are written into *folder*.
 
-    *interruptibly* runs work that may be abandoned at *stop*. Raises ProviderError.
+    *interruptibly* runs work that may be abandoned at *stop*. Raises ProviderError, and
+    ProgramError if an application cannot be uploaded.
     """
     is_local, is_watched = document.provider == "local", isinstance(machines, WatchedProvider)
     with collecting_results(machines, operator, folder, run.jobs, stop, tell) as (source, ask):
@@ -91,6 +92,8 @@ def apply_plan(
             account.begin(source.hosts(), ended_with_it=is_local)
         # Agents on this machine read the same files.
         programs = None if is_local else ProgramSender(ask, tell)
+        if programs is not None and run.duration != 0:  # a run of no duration only cleans up
+            programs.pack(stream.app for stream in run.streams)  # before machines cost money
         journal = HandoverJournal(folder / "handovers" if is_watched else None)
         live = FleetController(
             run.problem,

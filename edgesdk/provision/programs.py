@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from edgesdk.errors import PeerError
 from edgesdk.provision.provider import Ask
@@ -20,6 +20,15 @@ class ProgramSender:
         self._packed: dict[str, PackedProgram | None] = {}
         self._refused: set[tuple[str, int]] = set()
 
+    def pack(self, apps: Iterable[str]) -> None:
+        """Packs those of *apps* that are not packed yet, and reports the files that are left out.
+        Raises ProgramError."""
+        for app in apps:
+            if app not in self._packed:
+                self._packed[app] = packed = pack_program(app)
+                for path, reason in packed.left_out.items() if packed else ():
+                    self._told(f"{app}: {path} is not uploaded: {reason}")
+
     def send(self, machine: tuple[str, int], app: str) -> str:
         """Deploys the application *app* to *machine*, and returns its name there.
 
@@ -27,8 +36,7 @@ class ProgramSender:
         already exist there. Raises EdgeError if the machine does not respond or *app* cannot be
         packed.
         """
-        if app not in self._packed:
-            self._packed[app] = pack_program(app)
+        self.pack([app])
         packed = self._packed[app]
         if packed is None:
             return app

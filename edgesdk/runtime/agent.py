@@ -40,7 +40,7 @@ from edgesdk.runtime.operator_state import (
     states_of,
 )
 from edgesdk.runtime.pipeline import FrameHistory
-from edgesdk.runtime.programs import ProgramStore, version_of_address
+from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_address
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.stores import check_document
 from edgesdk.verbs import Verb
@@ -277,7 +277,7 @@ class Agent:
         self._lock = threading.Lock()
         self._own = load()
         self._state = state_directory(self._own.node)
-        self._programs = ProgramStore(self._state / "programs", self._assigned_programs)
+        self._programs = ProgramStore(self._state / UPLOADED_FOLDER, self._assigned_programs)
         self._assigned = NodeAssignment()
         self._deployed: Mapping[str, DeployedApplication] = {}
         self._cameras = {name: CameraConfig(uri=uri) for name, uri in (cameras or {}).items()}

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import io
 import os
 import re
 import shutil
-import sys
 import threading
 import zipfile
+import zlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Annotated, Any
 
@@ -21,55 +20,59 @@ import msgspec
 
 from edgesdk.errors import ConfigError, ProgramError
 from edgesdk.files import write_atomically
-from edgesdk.graph.application import program_folder
+from edgesdk.runtime.program_files import (
+    MAX_PROGRAM_BYTES,
+    MAX_PROGRAM_FILES,
+    is_secret,
+    select_files,
+)
 from edgesdk.stores import check_folder, mark_folder
+
+UPLOADED_FOLDER = "programs"
+"""The folder in a node's state for the programs of ``edgesdk manage`` and portal jobs."""
 
 CHUNK_BYTES = 512 << 10
 MAX_ZIP_BYTES = 64 << 20
-_MAX_BYTES = 512 << 20
-_MAX_FILES = 2000
+_MAX_BYTES = MAX_PROGRAM_BYTES
 _MAX_PROGRAMS = 64
 _FORMAT = 1
 _PREFIX = "program/"
+_BAD_ZIP = (zipfile.BadZipFile, zlib.error, RuntimeError, EOFError, ValueError)
 _DATE = (1980, 1, 1, 0, 0, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class PackedProgram:
     """Holds a program packed for transfer. *address* is the application's address in an
-    assignment.
+    assignment. *files* has the size of each file in bytes, and *left_out* the reason for each
+    path that was not packed.
     """
 
     sha256: str
     data: bytes
     address: str
+    files: dict[str, int] = field(default_factory=dict, compare=False)
+    left_out: dict[str, str] = field(default_factory=dict, compare=False)
 
 
 def pack_program(address: str) -> PackedProgram | None:
     """Packs the program behind ``FILE.py:NAME``. Returns None for an installed module.
 
-    The archive holds the file and the neighbouring modules that it imports, or the
-    whole folder if that is a program (see :func:`~edgesdk.graph.application.program_folder`).
-    Equal files produce identical bytes. Raises ProgramError.
+    The archive holds what :func:`~edgesdk.runtime.program_files.select_files` selects, so never a
+    private key. Equal files produce identical bytes. Raises ProgramError.
     """
     where, _, name = address.rpartition(":")
     if not where.endswith(".py"):
         return None
     file = Path(where).resolve()
-    folder = program_folder(file)
     try:
-        if folder is not None:
-            files = [path for path in folder.rglob("*") if path.is_file()]
-        else:
-            files = [file] if name == "script" else _imported(file)
-        packed = io.BytesIO()
-        with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
-            for path in sorted(files):
-                if "__pycache__" not in path.parts:
-                    entry = zipfile.ZipInfo(path.relative_to(file.parent).as_posix(), _DATE)
-                    archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
+        contents, left_out = select_files(file, is_script=name == "script")
     except OSError as error:
-        raise ProgramError(f"{where}: {error.strerror}") from None
+        raise ProgramError(f"{error.filename or where}: {error.strerror}") from None
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+        for path, content in contents.items():
+            archive.writestr(zipfile.ZipInfo(path, _DATE), content, zipfile.ZIP_DEFLATED)
     data = packed.getvalue()
     if len(data) > MAX_ZIP_BYTES:
         raise ProgramError(
@@ -77,47 +80,8 @@ def pack_program(address: str) -> PackedProgram | None:
             f"{MAX_ZIP_BYTES >> 20} MB"
         )
     digest = hashlib.sha256(data).hexdigest()
-    return PackedProgram(digest, data, f"{_PREFIX}{digest}/{file.name}:{name}")
-
-
-def _imported(file: Path) -> list[Path]:
-    """Returns *file*, what this process has imported from its folder, and what the import
-    statements of these files name there: those inside functions have not run yet."""
-    waiting, found = [file], set[Path]()
-    for name, module in list(sys.modules.items()):
-        path = getattr(module, "__file__", None)
-        if path and path.endswith(".py") and name.partition(".")[0] != "edgesdk":
-            here = Path(path).resolve()
-            if here.is_relative_to(file.parent) and "site-packages" not in here.parts:
-                waiting.append(here)
-    while waiting:
-        path = waiting.pop()
-        if path not in found and path.is_relative_to(file.parent):
-            found.add(path)
-            waiting += _named_by(path, file.parent)
-    return list(found)
-
-
-def _named_by(file: Path, root: Path) -> Iterator[Path]:
-    """Yields the files below *root* that the import statements of *file* name."""
-    try:
-        tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError, RecursionError):
-        return  # reported when it is imported
-    for node in ast.walk(tree):
-        if not isinstance(node, ast.Import | ast.ImportFrom):
-            continue
-        level, module = getattr(node, "level", 0), getattr(node, "module", None) or ""
-        for alias in node.names:
-            parts = f"{module}.{alias.name}".strip(".").split(".")
-            if level > len(file.parents) or (not level and parts[0] == "edgesdk"):
-                continue
-            folder = file.parents[level - 1] if level else root
-            for part in parts:
-                yield from filter(
-                    Path.is_file, (folder / f"{part}.py", folder / part / "__init__.py")
-                )
-                folder /= part
+    sizes = {path: len(content) for path, content in contents.items()}
+    return PackedProgram(digest, data, f"{_PREFIX}{digest}/{file.name}:{name}", sizes, left_out)
 
 
 def upload_program(program: PackedProgram, put: Callable[[dict[str, Any]], int]) -> None:
@@ -156,7 +120,7 @@ def unpack_program(data: bytes, folder: Path) -> None:
                     out.flush()
                     os.fsync(out.fileno())
         beside.replace(folder)
-    except (zipfile.BadZipFile, NotImplementedError, RuntimeError, EOFError, ValueError) as error:
+    except _BAD_ZIP as error:
         raise ProgramError(f"not a readable zip file: {error}") from None
     except OSError as error:
         raise ProgramError(f"cannot unpack a program: {error.strerror}") from None
@@ -166,13 +130,24 @@ def unpack_program(data: bytes, folder: Path) -> None:
 
 def _entries(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.ZipInfo, PurePosixPath]]:
     found = [entry for entry in archive.infolist() if not entry.is_dir()]
-    if not found or len(found) > _MAX_FILES:
-        raise ProgramError(f"the program has {len(found)} files; expected 1 to {_MAX_FILES}")
+    if not found or len(found) > MAX_PROGRAM_FILES:
+        raise ProgramError(f"the program has {len(found)} files; expected 1 to {MAX_PROGRAM_FILES}")
     for entry in found:
         path = PurePosixPath(entry.filename)
         if path.is_absolute() or ".." in path.parts or "\\" in entry.filename:
             raise ProgramError(f"the program has a file {entry.filename!r} outside its folder")
         yield entry, path
+
+
+def _secrets_in_zip(data: bytes) -> list[str]:
+    """Returns the files with secrets among those that :func:`unpack_program` would write."""
+    names, left = [], _MAX_BYTES
+    with suppress(*_BAD_ZIP, OSError), zipfile.ZipFile(io.BytesIO(data)) as archive:
+        for entry in archive.infolist():
+            left -= entry.file_size
+            if left >= 0 and is_secret(entry.filename, archive.read(entry)):
+                names.append(entry.filename)
+    return names
 
 
 class _Piece(msgspec.Struct, frozen=True):
@@ -191,6 +166,7 @@ class ProgramStore:
     def __init__(self, folder: Path, needed: Callable[[], Collection[str]] = tuple) -> None:
         self._folder, self._needed = folder, needed
         self._lock = threading.Lock()
+        self._secrets: dict[str, list[str]] = {}
 
     def put(self, document: Any) -> int:
         """Accepts a chunk of a zip: ``sha256`` and ``size`` of the whole file, ``offset`` and
@@ -236,13 +212,42 @@ class ProgramStore:
                 self._add(digest, data)
 
     def read(self, digest: str, offset: int) -> bytes:
-        """Returns a chunk of the zip of a stored program. Raises ProgramError."""
+        """Returns a chunk of the zip of a stored program. Raises ProgramError, also if the program
+        contains secrets."""
         try:
+            if self._secret_files(digest):
+                raise ProgramError(
+                    f"the program {digest[:12]} contains a private key or other credentials, so it "
+                    "is not passed on; deploy it again from its source"
+                )
             with self._archive(digest).open("rb") as file:
                 file.seek(offset)
                 return file.read(CHUNK_BYTES)
         except OSError as error:
             raise ProgramError(f"the program {digest[:12]}: {error.strerror}") from None
+
+    def exposed(self) -> dict[Path, list[str]]:
+        """Returns, by the folder of a stored program, its files with private keys or other
+        credentials. Releases up to 7956fbe8 uploaded them. The first call reads every program."""
+        secrets = {}
+        for folder in sorted(self._folder.glob("[0-9a-f]" * 64)):
+            with suppress(OSError):  # it was evicted meanwhile
+                if names := self._secret_files(folder.name):
+                    secrets[folder] = names
+        return secrets
+
+    def _secret_files(self, digest: str) -> list[str]:
+        """Reads the zip where there is one: that is what peers get, and it outlives a file that
+        was deleted from the folder. Raises OSError."""
+        if digest not in self._secrets:
+            archive, folder = self._archive(digest), self._folder / digest
+            if archive.exists() or not folder.is_dir():
+                self._secrets[digest] = _secrets_in_zip(archive.read_bytes())
+            else:
+                files = {str(p.relative_to(folder)): p for p in folder.rglob("*") if p.is_file()}
+                names = [name for name, p in files.items() if is_secret(name, p.read_bytes())]
+                self._secrets[digest] = sorted(names)
+        return self._secrets[digest]
 
     def shortened(self, message: str) -> str:
         """Returns *message* with the paths of stored files as their authors know them."""
@@ -254,6 +259,13 @@ class ProgramStore:
     def _add(self, digest: str, data: bytes) -> None:
         if hashlib.sha256(data).hexdigest() != digest:
             raise ProgramError("the program does not match its declared SHA-256")
+        if secrets := _secrets_in_zip(data):
+            raise ProgramError(
+                f"the program was refused, because {secrets[0]!r} in it holds a private key or "
+                "other credentials. Upgrade edgesdk where the command runs: it then leaves such "
+                "files out"
+            )
+        self._secrets[digest] = []
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomically(self._archive(digest), data, durable=True)
