@@ -8,6 +8,7 @@ paths are relative to the file's folder. The configuration reference is generate
 from __future__ import annotations
 
 import logging
+import os
 import re
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -375,6 +376,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     serve: ServeConfig | None = None
     history: HistoryConfig | None = None
     emulated: EmulatedConfig | None = None
+
+
+def state_directory(config: NodeConfig) -> Path:
+    """Returns ``[node] state``, or ``$XDG_STATE_HOME/edgesdk``; does not create it."""
+    if config.state:
+        return Path(config.state)
+    home = os.environ.get("XDG_STATE_HOME", "")
+    base = Path(home) if os.path.isabs(home) else Path.home() / ".local" / "state"
+    return base / "edgesdk"
 
 
 def load_config(path: str | Path, *, again: bool = False) -> Config:

@@ -21,7 +21,7 @@ def enlist_peers(
     """Asks the local node's peers to process part of the recordings, starting from the end. This
     requires a single application whose file the peers also have.
     """
-    from edgesdk.history.node_history import read_note
+    from edgesdk.history.location import read_note
     from edgesdk.history.past_history import PastHistory
 
     note = None if config is None else read_note(config)

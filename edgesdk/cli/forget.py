@@ -50,7 +50,7 @@ def forget(
     from edgesdk.history.archive import Archive
     from edgesdk.history.forget_scope import folders_to_forget
     from edgesdk.history.forgetting import forget_span
-    from edgesdk.history.node_history import history_root
+    from edgesdk.history.location import history_root
     from edgesdk.history.spans import parse_span
     from edgesdk.host.settings import run_settings
 

@@ -56,8 +56,7 @@ def query(
     Example:
       edgesdk query "SELECT count(*) FROM people" --results results.jsonl
     """
-    from edgesdk.history.archive import Archive
-    from edgesdk.history.node_history import history_root
+    from edgesdk.history.location import history_root
     from edgesdk.history.query import ResultTables
     from edgesdk.history.query_csv import table_csv
     from edgesdk.host.settings import run_settings
@@ -75,8 +74,9 @@ def query(
         for node, note in notes.items():
             print(f"{node}: {note}", file=sys.stderr)
     else:
-        files = results or Archive(history_root(run_settings(config), history)).results()
-        answer = ResultTables(files).query(sql)
+        answer = ResultTables(results or history_root(run_settings(config), history)).query(sql)
+        for warning in answer.warnings:
+            print(f"warning: {warning}", file=sys.stderr)
     if as_csv:
         sys.stdout.buffer.writelines(table_csv(answer.columns, answer.rows))
     else:
@@ -140,8 +140,8 @@ def why(
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.cli.past import open_span, run_over
     from edgesdk.history.archive import parse_moment
+    from edgesdk.history.location import kept_applications
     from edgesdk.history.missed_object import AFTER_NS, BEFORE_NS, trace_object
-    from edgesdk.history.node_history import kept_applications
     from edgesdk.host.settings import run_settings
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:

@@ -39,7 +39,7 @@ def open_span(
     """
     from edgesdk.history.archive import Archive
     from edgesdk.history.foreign import index_recordings
-    from edgesdk.history.node_history import history_root
+    from edgesdk.history.location import history_root
     from edgesdk.runtime.node_spec import state_directory
 
     root, state = history_root(config, history), state_directory(config.node)

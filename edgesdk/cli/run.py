@@ -22,7 +22,7 @@ from edgesdk.cli.options import (
 )
 from edgesdk.errors import CaptureError, SinkError, UsageError
 from edgesdk.host.settings import at_rate, named_cameras, run_settings
-from edgesdk.host.status import publish_status
+from edgesdk.host.status import prints_to_log, publish_status
 
 if TYPE_CHECKING:
     from edgesdk.assembly import RunningNode
@@ -145,18 +145,19 @@ def run(
                 )
             )
 
-        try:
-            with progress_display(as_json) as tell:
-                started = in_background(start)
-            if started:
-                publish_status(made[0].url)
-                show_node(made[0], duration=duration, quiet=as_json)
-        finally:
-            if made and not interrupts.left_behind:
-                from edgesdk.scripts.sandbox import finish_scripts
+        with prints_to_log():
+            try:
+                with progress_display(as_json) as tell:
+                    started = in_background(start)
+                if started:
+                    publish_status(made[0].url)
+                    show_node(made[0], duration=duration, quiet=as_json)
+            finally:
+                if made and not interrupts.left_behind:
+                    from edgesdk.scripts.sandbox import finish_scripts
 
-                made[0].close()
-                finish_scripts()
+                    made[0].close()
+                    finish_scripts()
         summary = made[0].summary() if made else NOTHING
     if as_json:
         print_line(summary)

@@ -5,13 +5,12 @@ The test decodes whatever the camera sends, so it runs in a process of its own, 
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
 import time
 
 import msgspec
 
+from edgesdk.child import Child, ChildFailure
 from edgesdk.diagnostics.camera import CameraDoctorDocument, diagnose_camera
 from edgesdk.errors import EdgeError, UsageError
 
@@ -19,8 +18,6 @@ _TIMEOUT_S = 120
 _AT_ONCE = 2
 # Repeated attempts with a wrong password make many cameras lock the account.
 _REUSE_S = 15.0
-# `-m` would import from the working directory first, which may be a checkout without the C module.
-_PROGRAM = f"import sys; sys.path = [p for p in sys.path if p]; import {__name__} as m; m._main()"
 
 
 class CameraDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,7 +34,7 @@ class CameraDiagnoses:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._latest: dict[str, tuple[str, float, CameraDiagnosis]] = {}
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, Child] = {}
 
     def state(self, camera: str, uri: str) -> CameraDiagnosis:
         """Returns the latest test of *camera*, unless it was made with another *uri*."""
@@ -54,12 +51,7 @@ class CameraDiagnoses:
                 busy = " and ".join(self._processes)
                 raise UsageError(f"the cameras {busy} are being tested; try again in a minute")
             try:
-                process = self._processes[camera] = subprocess.Popen(
-                    [sys.executable, "-c", _PROGRAM],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.DEVNULL,  # FFmpeg's messages may contain the password
-                )
+                process = self._processes[camera] = Child(f"{__name__}:_diagnose")
             except OSError as error:
                 raise UsageError(f"the test cannot be started: {error.strerror}") from None
             self._latest[camera] = uri, 0.0, CameraDiagnosis(running=True)
@@ -72,14 +64,11 @@ class CameraDiagnoses:
             for process in self._processes.values():
                 process.kill()
 
-    def _wait(self, camera: str, uri: str, process: subprocess.Popen[bytes]) -> None:
+    def _wait(self, camera: str, uri: str, process: Child) -> None:
         try:
-            # Through a pipe, because every local user can read a process's arguments.
-            output, _ = process.communicate(msgspec.json.encode(uri), _TIMEOUT_S)
-            found = msgspec.json.decode(output, type=CameraDiagnosis)
-        except (subprocess.TimeoutExpired, msgspec.DecodeError):
-            process.kill()
-            process.communicate()
+            reply = process.call(msgspec.json.encode(uri), _TIMEOUT_S)
+            found = msgspec.json.decode(reply, type=CameraDiagnosis)
+        except ChildFailure:  # its message is not shown: FFmpeg's may contain the password
             found = CameraDiagnosis(
                 error="the test did not finish; on the camera's node, run: edgesdk doctor URI"
             )
@@ -88,10 +77,10 @@ class CameraDiagnoses:
             del self._processes[camera]
 
 
-def _main() -> None:
+def _diagnose(request: bytes) -> bytes:
     try:
-        uri = msgspec.json.decode(sys.stdin.buffer.read(), type=str)
+        uri = msgspec.json.decode(request, type=str)
         found = CameraDiagnosis(report=diagnose_camera(uri))
     except EdgeError as error:
         found = CameraDiagnosis(error=str(error))
-    sys.stdout.buffer.write(msgspec.json.encode(found))
+    return msgspec.json.encode(found)

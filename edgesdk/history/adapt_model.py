@@ -12,7 +12,7 @@ from edgesdk.config import Config
 from edgesdk.errors import UsageError
 from edgesdk.history.adaptation import film_pictures, learn, recorded_pictures, teacher_of
 from edgesdk.history.archive import Archive
-from edgesdk.history.node_history import history_root
+from edgesdk.history.location import history_root
 from edgesdk.history.spans import parse_span
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime.model_manager import Progress, no_progress, open_sessions

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from datetime import date
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,19 +17,18 @@ from edgesdk.capture.recording_files import video_ms
 from edgesdk.capture.recording_reader import SELECTED_ROW
 from edgesdk.durations import parse_time
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.hour_files import is_packed_name, read_rows
+from edgesdk.history.hour_files import read_rows
+from edgesdk.history.hour_folders import HOUR_NS as HOUR_NS
+from edgesdk.history.hour_folders import SECOND as SECOND
+from edgesdk.history.hour_folders import days_of, hours_of, names_in, results_of
 from edgesdk.history.ownership import HISTORY_VERSION, MARK_FILE
 from edgesdk.history.values import VALUES_FILE, last_incarnation
 from edgesdk.history.verdicts import VERDICTS_FILE
 from edgesdk.stores import check_document, check_folder
 
-SECOND = 1_000_000_000
-HOUR_NS = 3600 * SECOND
 # A video file belongs to the hour in which it starts and may extend beyond it. Files from other
 # NVRs last up to an hour.
 _OVERLAP_NS = HOUR_NS
-_DAY = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
-_HOURS = {f"{hour:02}": hour * HOUR_NS for hour in range(24)}
 _GAP_NS = 10 * SECOND
 # The periods of a longer time range are found from file names: indexes have megabytes per hour.
 _EXACT_NS = 2 * HOUR_NS
@@ -88,7 +85,7 @@ class Archive:
         """Yields the hours of *camera*, or of all, the oldest first."""
         found = [
             Hour(name, Path(folder), begins_ns)
-            for name in ([camera] if camera else _names(self.root))
+            for name in ([camera] if camera else names_in(self.root))
             for begins_ns, folder in self.hour_paths(name)
             if os.path.isdir(folder)
         ]
@@ -97,14 +94,8 @@ class Archive:
     def hour_paths(self, camera: str) -> Iterator[tuple[int, str]]:
         """Yields start and path of each entry that is named like an hour of *camera*, in any order.
         Much faster than :meth:`hours`."""
-        folder = str(self.root / camera)
-        for day in filter(_DAY.fullmatch, _names(folder)):
-            try:
-                day_ns = (date.fromisoformat(day) - date(1970, 1, 1)).days * 24 * HOUR_NS
-            except ValueError:
-                continue  # not written by edgesdk
-            for name in _HOURS.keys() & _names(f"{folder}/{day}"):
-                yield day_ns + _HOURS[name], f"{folder}/{day}/{name}"
+        for day in days_of(str(self.root / camera)):
+            yield from hours_of(*day)
 
     def incarnation(self, camera: str) -> int:
         """Returns the last incarnation of *camera* that has stored data, or 0."""
@@ -122,15 +113,8 @@ class Archive:
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> list[Path]:
         """Returns the files with the results of all applications, the oldest first; those of whole
         hours, from *start_ns* up to *end_ns*."""
-        kinds = ("*.jsonl", "*.parquet")
-        return [
-            file
-            for hour in self.hours()
-            if start_ns - HOUR_NS < hour.begins_ns < end_ns
-            for kind in kinds
-            for file in hour.folder.glob(kind)
-            if file.suffix == ".jsonl" or is_packed_name(file)
-        ]
+        hours = (hour for hour in self.hours() if start_ns - HOUR_NS < hour.begins_ns < end_ns)
+        return [Path(file) for hour in hours for _, file in results_of(str(hour.folder))]
 
     def verdicts(self) -> list[Path]:
         """Returns the annotation files, oldest first."""
@@ -212,16 +196,9 @@ class Archive:
         return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in found]
 
 
-def _names(folder: Path | str) -> list[str]:
-    try:
-        return os.listdir(folder)
-    except OSError:
-        return []
-
-
 def _named_periods(hour: Hour) -> Iterator[tuple[int, int]]:
     """Yields the periods of an hour's video files, and looks up only the ends before a pause."""
-    starts = sorted(ms for ms in map(video_ms, _names(hour.folder)) if ms is not None)
+    starts = sorted(ms for ms in map(video_ms, names_in(hour.folder)) if ms is not None)
     ends = [
         at
         for at, (ms, later) in enumerate(zip(starts, [*starts[1:], 1 << 40], strict=False))
@@ -266,7 +243,7 @@ def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
     rows = read_rows(hour.folder)
     rows = rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)]
     if len(rows):
-        there = set(_names(hour.folder))  # files are deleted when the disk is full
+        there = set(names_in(hour.folder))  # files are deleted when the disk is full
         gone = [ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) not in there]
         rows = rows[~np.isin(rows["file_ms"], gone)] if gone else rows
     return rows

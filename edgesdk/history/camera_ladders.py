@@ -13,7 +13,7 @@ from edgesdk.graph import Application, load_application
 from edgesdk.graph.ladders import Ladder
 from edgesdk.history.archive import Archive
 from edgesdk.history.ladder import Excerpt, LadderSearch
-from edgesdk.history.node_history import history_root
+from edgesdk.history.location import history_root
 from edgesdk.history.past import node_of_the_past
 from edgesdk.runtime import Node
 from edgesdk.runtime.ladders import check_ladders, write_ladders

@@ -38,7 +38,7 @@ def query_cluster(nodes: AskedNodes, sql: str, then: str | None = None) -> Clust
 
     Raises UsageError if no node answers.
     """
-    answers, failures = nodes.ask("history.query", {"sql": sql})
+    answers, failures = nodes.ask("history.query", {"sql": sql, "warnings": True})
     absent = [f"{node}: {reason}" for node, reason in nodes.absent.items()]
     if not answers:
         refusals = [reason for node, reason in failures.items() if node not in nodes.absent]
@@ -48,10 +48,14 @@ def query_cluster(nodes: AskedNodes, sql: str, then: str | None = None) -> Clust
         f"only the first {MOST_ROWS} rows were returned; aggregate in the query to get a complete "
         "result"
     )
+    notes = dict(failures)
+    for node, one in found.items():
+        if remarks := one.warnings + [cut] * (len(one.rows) == MOST_ROWS):
+            notes[node] = "; ".join(remarks)
     return ClusterRows(
         combined(found, then) if then else combined(found),
         [node for node, reason in failures.items() if not lacks_results(reason)],
-        failures | {node: cut for node, one in found.items() if len(one.rows) == MOST_ROWS},
+        notes,
     )
 
 

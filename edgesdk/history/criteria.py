@@ -9,7 +9,6 @@ from pathlib import Path
 
 from edgesdk.config import Config
 from edgesdk.errors import UsageError
-from edgesdk.history.archive import Archive
 from edgesdk.history.query import CameraRow, ask, lacks_results
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.runtime.video_probe import VideoProbe, VideoProperties
@@ -84,7 +83,7 @@ def select_cameras(
     """
     if not own:
         return set()
-    results = Archive(Path(config.history.path)).results() if config.history else []
+    results = Path(config.history.path) if config.history else ()
     remote = others() if re.search(r"\bcameras\b", where, re.IGNORECASE) else ()
     if not _STATEMENT.match(where):
         # The user's own SQL: `ask` accepts a single SELECT that can read nothing but these tables.

@@ -19,7 +19,8 @@ from edgesdk.capture.recording_files import locked_folder
 from edgesdk.errors import HistoryError
 from edgesdk.files import write_atomically
 from edgesdk.history.event_summary import EventSummary, highest, joined, summarise
-from edgesdk.history.hour_files import EVENTS_SUFFIX, EVENTS_TAG, is_packed_name
+from edgesdk.history.hour_files import EVENTS_SUFFIX, EVENTS_TAG
+from edgesdk.history.hour_folders import results_of
 from edgesdk.history.result_columns import PackedResults, columns_of, decode_lines
 
 OUTLINE_PEAK_US = 300_000_000
@@ -79,20 +80,15 @@ _HEADER, _SUMMARY = msgspec.json.Decoder(CacheHeader), msgspec.json.Decoder(Even
 def result_files(folder: str) -> list[ResultFiles]:
     """Returns the results in an hour's *folder*, by application; none if it has expired."""
     found: dict[str, ResultFiles] = {}
-    with suppress(OSError):
-        # Most entries are video files.
-        for name in sorted([name for name in os.listdir(folder) if name[-1] in "lt"]):
-            is_packed = name.endswith(".parquet") and is_packed_name(name)
-            if is_packed or name.endswith(".jsonl"):
-                app = name.rsplit(".", 1 + is_packed)[0]
-                files = found.get(app) or ResultFiles(folder, app)
-                with suppress(FileNotFoundError):  # packed meanwhile
-                    status = os.stat(f"{folder}/{name}")
-                    if is_packed:
-                        packed = (*files.packed, (name, status.st_size, status.st_mtime_ns))
-                        found[app] = files._replace(packed=packed)
-                    elif status.st_size:
-                        found[app] = files._replace(lines=status.st_size)
+    for app, file in results_of(folder):
+        files = found.get(app) or ResultFiles(folder, app)
+        with suppress(OSError):  # packed meanwhile
+            status = os.stat(file)
+            if file.endswith(".parquet"):
+                entry = os.path.basename(file), status.st_size, status.st_mtime_ns
+                found[app] = files._replace(packed=(*files.packed, entry))
+            elif status.st_size:
+                found[app] = files._replace(lines=status.st_size)
     return list(found.values())
 
 

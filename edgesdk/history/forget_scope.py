@@ -20,7 +20,7 @@ def folders_to_forget(
     none of the folders.
     """
     from edgesdk.history.forgetting import folders_of
-    from edgesdk.history.node_history import read_note
+    from edgesdk.history.location import read_note
     from edgesdk.history.ownership import read_owner_id
     from edgesdk.runtime.node_spec import state_directory
 

@@ -20,15 +20,15 @@ from edgesdk.files import write_atomically
 from edgesdk.history.archive import HOUR_NS, SECOND, Archive, Hour
 from edgesdk.history.hour_files import (
     HourFiles,
-    StoredResult,
     delete_files,
     hour_files,
     read_rows,
     remove_if_empty,
+    stored_result,
 )
 from edgesdk.history.housekeeping import log_deletion
 from edgesdk.history.ownership import FolderMark, read_mark
-from edgesdk.history.query import forget_packed, packed_frames
+from edgesdk.history.packing import forget_packed, packed_frames
 from edgesdk.history.values import FrameKey, delete_values, stored_frames
 from edgesdk.history.verdicts import VERDICTS_FILE, Verdict
 
@@ -241,12 +241,12 @@ def _result_frames(files: HourFiles) -> Iterator[tuple[FrameKey, int]]:
         elif file.suffix == ".jsonl":
             for line in file.read_bytes().splitlines():
                 with suppress(msgspec.DecodeError, ValueError):
-                    result = msgspec.json.decode(line, type=StoredResult)
+                    result = stored_result(line)
                     yield (result.incarnation, result.sequence), result.captured.utc_ns
 
 
 def _captured_ns(line: bytes) -> int:
-    return msgspec.json.decode(line, type=StoredResult).captured.utc_ns
+    return stored_result(line).captured.utc_ns
 
 
 def _annotated_ns(line: bytes) -> int:

@@ -19,6 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recording_files import FRAME_ROW, FRAMES_FILE, HOUR_MS, video_ms, video_tag
+from edgesdk.history.hour_folders import is_packed_name
+from edgesdk.history.line_types import decode_json
 from edgesdk.history.values import VALUES_FILE, is_value_store
 from edgesdk.history.verdicts import VERDICTS_FILE, Verdict
 
@@ -27,7 +29,6 @@ EVENTS_SUFFIX, EVENTS_TAG = ".events", b"edgesdk events "
 
 _HEADER_BYTES = 1 << 16
 _LINE_BYTES = 1 << 24
-_PACKED = re.compile(r".+\.[0-9a-f]{8}\.parquet")
 _PARQUET = b"PAR1"
 
 
@@ -63,6 +64,11 @@ class StoredResult(msgspec.Struct):
     captured: _Captured
     incarnation: int = 0
     sequence: int = 0
+
+
+def stored_result(line: bytes) -> StoredResult:
+    """Decodes a line of results. Raises ValueError and msgspec.DecodeError."""
+    return msgspec.convert(decode_json(line), StoredResult)
 
 
 def hour_files(folder: Path) -> HourFiles:
@@ -109,8 +115,7 @@ def is_results_file(file: Path) -> bool:
         if file.name == VERDICTS_FILE:
             return _begins_with(file, lambda line: bool(msgspec.json.decode(line, type=Verdict)))
         if file.suffix == ".jsonl":
-            decode = msgspec.json.Decoder(StoredResult).decode
-            return _begins_with(file, lambda line: decode(line).app == file.stem)
+            return _begins_with(file, lambda line: stored_result(line).app == file.stem)
         if is_packed_name(file):
             return _has_result_columns(file)
         if file.suffix == EVENTS_SUFFIX:
@@ -120,11 +125,6 @@ def is_results_file(file: Path) -> bool:
             with file.open("rb") as stream:
                 return stream.read(len(_PARQUET)) == _PARQUET
     return False
-
-
-def is_packed_name(file: Path | str) -> bool:
-    """Returns whether *file* is named as packed results are: ``people.5b20a39a.parquet``."""
-    return bool(_PACKED.fullmatch(os.path.basename(file)))
 
 
 def delete_files(files: Iterable[Path]) -> int:

@@ -1,4 +1,4 @@
-"""Connects a running node to its history folder, and lets later commands find that folder."""
+"""Connects a running node to its history folder."""
 
 from __future__ import annotations
 
@@ -11,22 +11,21 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
+from edgesdk.config import ApplicationConfig, CameraConfig, Config
 from edgesdk.durations import DiskSpace, parse_space
-from edgesdk.errors import ConfigError, HistoryError, UsageError
+from edgesdk.errors import ConfigError, HistoryError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.archive import HOUR_NS, Archive, Hour
 from edgesdk.history.blank_history import BlankHistory
-from edgesdk.history.hour_files import is_results_file
 from edgesdk.history.housekeeping import Housekeeper
+from edgesdk.history.location import HistoryNote, leave_note
 from edgesdk.history.ownership import HISTORY_VERSION, CameraFolders, RetentionSettings, owner_id
-from edgesdk.history.query import OF_ITS_OWN
+from edgesdk.history.packer import BackgroundPacker
 from edgesdk.history.result_worker import CacheRefresher
 from edgesdk.history.results import HistorySink
 from edgesdk.history.values import ValueWriter
@@ -38,7 +37,6 @@ log = logging.getLogger(__name__)
 
 # Results can arrive this long after their hour has ended.
 _LATE_NS = 600_000_000_000
-_PACKED = 24
 _TEND_SECONDS, _SWEEP_SECONDS = 10.0, 300.0
 _DISK_SECONDS, _CLOSE_SECONDS = 8.0, 1.0
 # The delay before the first idle work, and its interval.
@@ -81,7 +79,7 @@ class LiveHistory(BlankHistory):
         self._incarnations: dict[str, int] = {}
         self._recorded: Mapping[str, str] = {}
         self._asking: threading.Thread | None = None
-        self._packing: subprocess.Popen[bytes] | None = None
+        self._packer = BackgroundPacker(clock)
         self._working: subprocess.Popen[bytes] | None = None
         self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
@@ -162,6 +160,7 @@ class LiveHistory(BlankHistory):
         if self._thread.is_alive():
             self._thread.join(max(0.0, until - time.monotonic()))
         self._refresher.close()
+        self._packer.close()
         if self._working is not None:
             self._working.kill()
             with suppress(subprocess.TimeoutExpired):
@@ -235,25 +234,14 @@ class LiveHistory(BlankHistory):
     def _start_idle_work(self, hours: Sequence[Hour]) -> None:
         if self._closed:
             return
-        if self._packing is None or self._packing.poll() is not None:
-            self._packing = self._pack(hours)
         newest = sorted(hours, key=lambda hour: -hour.begins_ns)
+        ended_ns = time.time_ns() - HOUR_NS - _LATE_NS
+        self._packer.start([hour.folder for hour in newest if hour.begins_ns < ended_ns])
         self._refresher.start([str(hour.folder) for hour in newest])
         ended = self._working is None or self._working.poll() is not None
         if ended and self._recorded and self._clock() > self._work_at:
             self._work_at = self._clock() + _WORK_SECONDS
             self._working = self._work()
-
-    def _pack(self, hours: Sequence[Hour]) -> subprocess.Popen[bytes] | None:
-        """Starts to pack the results of *hours* that have ended, where DuckDB is installed.
-
-        In a process of its own: it needs 160 MB for a second."""
-        ended = time.time_ns() - HOUR_NS - _LATE_NS
-        folders = [hour.folder for hour in hours if hour.begins_ns < ended]
-        folders = [one for one in folders if any(map(is_results_file, one.glob("*.jsonl")))]
-        if not folders or find_spec("duckdb") is None:
-            return None
-        return subprocess.Popen([sys.executable, "-c", OF_ITS_OWN, *map(str, folders[:_PACKED])])
 
     def _work(self) -> subprocess.Popen[bytes]:
         """Starts :mod:`edgesdk.history.idle_work`, without any camera URI."""
@@ -275,80 +263,6 @@ class LiveHistory(BlankHistory):
         )
         words = [str(self.root), msgspec.json.encode(said).decode()]
         return subprocess.Popen([sys.executable, "-c", _IDLE_WORK, *words])
-
-
-_NOTE = "history.json"
-
-
-class HistoryNote(msgspec.Struct):
-    """Records the history's location and applications, for later commands on this machine.
-
-    *bundle* and *listen* come from the node's [cluster]. Peers may access the recordings of the
-    cameras in *shared*. *owner* is the id that marks the node's folders.
-    """
-
-    path: str
-    apps: list[str]
-    bundle: str = ""
-    listen: str = ""
-    shared: list[str] = []
-    owner: str = ""
-
-
-def read_note(config: Config) -> HistoryNote | None:
-    """Returns the note left by the last node with a history on this machine, or None."""
-    try:
-        data = (state_directory(config.node) / _NOTE).read_bytes()
-        return msgspec.json.decode(data, type=HistoryNote)
-    except (OSError, msgspec.DecodeError):
-        return None
-
-
-def kept_applications(config: Config) -> list[str]:
-    """Returns the applications of *config*, or of the last node with a history on this machine.
-    Raises UsageError if there are none.
-    """
-    note = read_note(config)
-    found = [app.app for app in config.apps.values()] or (note.apps if note else [])
-    if not found:
-        raise UsageError("specify the application: --app FILE.py:NAME")
-    return found
-
-
-def history_root(config: Config, given: Path | None = None) -> Path:
-    """Returns the history folder: *given*, the one in *config*, or the last one used on this
-    machine.
-
-    Raises UsageError if there is none, and HistoryError if it has a newer format.
-    """
-    if given is not None or config.history is not None:
-        root = given or Path(config.history.path if config.history else "")
-    else:
-        note = read_note(config)
-        if note is None:
-            raise UsageError(
-                "this machine has no history yet; set path in a [history] table to store results "
-                'and keep = "7d" in [cameras.NAME] to record video, or name a folder with '
-                "--history"
-            )
-        root = Path(note.path)
-    if not root.is_dir():
-        raise UsageError(f"{root}: no such folder; expected the path of a [history] table")
-    Archive(root).check_version()
-    return root
-
-
-def _leave_note(config: Config, found: HistoryNote) -> None:
-    """Writes the note to this node's state directory, and to the default one for commands without
-    --config.
-    """
-    own, default = state_directory(config.node), state_directory(NodeConfig())
-    own.mkdir(parents=True, exist_ok=True)
-    (own / _NOTE).write_bytes(msgspec.json.encode(found))
-    if default != own:
-        with suppress(OSError):  # a service may not have a home
-            default.mkdir(parents=True, exist_ok=True)
-            (default / _NOTE).write_bytes(msgspec.json.encode(found))
 
 
 def retention_settings(config: Config) -> RetentionSettings:
@@ -384,7 +298,7 @@ def open_history(config: Config) -> LiveHistory | None:
             history = LiveHistory(Path(config.history.path), *retention_settings(config), config)
             undo.callback(history.close)
             history.open()
-            _leave_note(config, _note_of(config))
+            leave_note(config, _note_of(config))
             undo.pop_all()
     except HistoryError as error:
         raise ConfigError(f"history.path: {error}") from None

@@ -19,12 +19,10 @@ import msgspec
 from edgesdk.durations import DiskSpace, format_period
 from edgesdk.errors import HistoryError
 from edgesdk.files import write_atomically
+from edgesdk.history.hour_folders import HISTORY_VERSION as HISTORY_VERSION
 from edgesdk.stores import check_document
 
 log = logging.getLogger(__name__)
-
-HISTORY_VERSION = 1
-"""The format of a history folder and of all that is in it, except ``values.sqlite``."""
 
 MARK_FILE = ".owner.json"
 DEFAULT_RESULTS_NS = 365 * 86_400 * 1_000_000_000

@@ -127,19 +127,19 @@ class PastPage:
 
     def query(self, sql: str) -> Mapping[str, Any]:
         """Returns ``columns`` and ``rows`` of one SELECT, and whether further rows were
-        ``truncated``. Raises UsageError."""
+        ``truncated``; ``warnings`` names damaged files. Raises UsageError."""
         from edgesdk.history.query import MOST_ROWS, ask
 
-        found = ask(self._archive().results(), sql)
-        truncated = len(found.rows) == MOST_ROWS
-        return {"columns": found.columns, "rows": found.rows, "truncated": truncated}
+        result = ask(self._archive().root, sql)
+        return {**msgspec.structs.asdict(result), "truncated": len(result.rows) == MOST_ROWS}
 
     def _csv(self, sql: str) -> Iterator[bytes]:
         from edgesdk.history.query_csv import table_csv
 
         found = self.query(sql)
         cut = f"Incomplete: only {len(found['rows'])} rows; use edgesdk query --csv for all of them"
-        return table_csv(found["columns"], [*found["rows"], *([[cut]] * found["truncated"])])
+        notes = [cut] * found["truncated"] + [f"Incomplete: {one}" for one in found["warnings"]]
+        return table_csv(found["columns"], [*found["rows"], *([note] for note in notes)])
 
     def _archive(self) -> Archive:
         from edgesdk.history.archive import Archive

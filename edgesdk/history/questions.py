@@ -14,9 +14,11 @@ from edgesdk.history.query import ask
 
 
 class QueryRequest(msgspec.Struct, frozen=True):
-    """Asks for the rows of one SELECT over the node's results."""
+    """Asks for the rows of one SELECT over the node's results. With *warnings*, the response has
+    that field, which releases up to 7956fbe8 reject."""
 
     sql: str
+    warnings: bool = False
 
 
 class ForgetRequest(msgspec.Struct, frozen=True):
@@ -35,12 +37,23 @@ def answer_query(root: str | None, body: Any) -> Any:
     """Returns ``columns`` and ``rows`` for a QueryRequest about the history in *root*. Raises
     UsageError, also where nothing is stored, and WireError.
     """
-    sql = _read(body, QueryRequest).sql
+    request = _read(body, QueryRequest)
     if root is None:
         raise UsageError("this node keeps no results")
     archive = Archive(Path(root))
     archive.check_version()
-    return msgspec.to_builtins(ask(archive.results(), sql))
+    result = ask(archive.root, request.sql)
+    answer = {"columns": result.columns, "rows": _for_msgpack(result.rows)}
+    return answer | {"warnings": result.warnings} if request.warnings else answer
+
+
+def _for_msgpack(value: Any) -> Any:
+    """Returns *value* with the integers that MessagePack cannot hold as text."""
+    if isinstance(value, dict):
+        return {key: _for_msgpack(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map(_for_msgpack, value))
+    return str(value) if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64 else value
 
 
 def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:

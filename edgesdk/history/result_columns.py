@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
@@ -11,8 +10,10 @@ from typing import Annotated, Any
 import msgspec
 import numpy as np
 
-from edgesdk.errors import EdgeError, HistoryError, UsageError
+from edgesdk.errors import HistoryError
+from edgesdk.history.column_types import BUILT_IN, JSON, ColumnType, ListType, StructType, sql_name
 from edgesdk.history.event_summary import Box, Column, Mention, ResultColumns, Sightings
+from edgesdk.history.result_sql import column_names, connect, parquet_source, read_metadata
 
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 _HEAD = ("incarnation", "sequence", "width", "height")
@@ -118,18 +119,11 @@ def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
 
 @cache
 def _database() -> Any:
-    try:
-        import duckdb
-    except ImportError:
-        raise UsageError("packed results need DuckDB: pip install duckdb") from None
-    database = duckdb.connect()
-    # With one thread, every query returns a file's rows in the same order.
-    database.execute("SET threads=1; SET memory_limit='1GB'; SET temp_directory=''")
-    return database
+    return connect(threads=1)  # so that every query returns a file's rows in the same order
 
 
 class PackedResults:
-    """Reads a Parquet file that :func:`~edgesdk.history.query.pack_hour` wrote.
+    """Reads a Parquet file that :func:`~edgesdk.history.packing.pack_file` wrote.
 
     It loads DuckDB, so a node uses it only in a subprocess. Not thread-safe. Raises UsageError
     without DuckDB, and HistoryError if the file is damaged.
@@ -137,21 +131,30 @@ class PackedResults:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._fields: dict[str, set[str]] = {}
-        self._detections: list[str] = []
-        for name, kind, *_ in self._select("*", "LIMIT 0").description:
-            if kind.id == "struct":
-                self._fields[name] = {field for field, _ in kind.children}
-                if str(kind).startswith("STRUCT(items STRUCT(box "):
-                    self._detections.append(name)
-        self._counts = self._having("new", "total")
-        self._lines = self._having("crossed", "in", "out")
+        database = _database()
+        import duckdb
+
+        try:
+            outputs = read_metadata(database, str(file)).outputs
+        except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
+            raise HistoryError(f"{file} cannot be read: {error}") from None
+        self._types = {column: outputs[name] for name, column in column_names(outputs).items()}
+        self._detections = self._having("detections")
+        self._counts = self._having("count")
+        self._lines = self._having("line_count")
+        regular = {*self._detections, *self._counts, *self._lines}
+        # Outputs that have those shapes in some records only.
+        self._irregular = [
+            name
+            for name, one in self._types.items()
+            if name not in regular and _may_hold_events(one)
+        ]
 
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> Iterator[ResultLine]:
         """Yields the results from *start_ns* up to *end_ns*. Slower than :meth:`columns`."""
-        names = [*self._detections, *self._counts, *self._lines]
+        names = [*self._detections, *self._counts, *self._lines, *self._irregular]
         selected = ["epoch_us(time)", *_HEAD, "state", "reason"]
-        selected += [f"to_json({_quoted(name)})" for name in names]
+        selected += [f"to_json({sql_name(name)})" for name in names]
         span = f"WHERE epoch_us(time) >= {start_ns // 1000} AND epoch_us(time) * 1000 < {end_ns}"
         for row in self._select(", ".join(selected), span).fetchall():
             outputs = {n: msgspec.Raw(v) for n, v in zip(names, row[7:], strict=True) if v}
@@ -163,10 +166,14 @@ class PackedResults:
 
     def columns(self) -> ResultColumns:
         """Returns the columns of all results that have outputs."""
-        totals = [f"coalesce({_quoted(name)}.total, 0)" for name in self._counts]
-        lines = [f'coalesce({_quoted(n)}."{way}", 0)' for n in self._lines for way in ("in", "out")]
-        lengths = [f"len({_quoted(name)}.items)" for name in self._detections]
-        present = [f"{_quoted(name)} IS NOT NULL" for name in self._fields]
+        if self._irregular:
+            return columns_of(self.results())
+        totals = [f"coalesce({sql_name(name)}.total, 0)" for name in self._counts]
+        lines = [
+            f'coalesce({sql_name(n)}."{way}", 0)' for n in self._lines for way in ("in", "out")
+        ]
+        lengths = [f"len({sql_name(name)}.items)" for name in self._detections]
+        present = [f"{sql_name(name)} IS NOT NULL" for name in self._types]
         *head, has_outputs = self._arrays(
             "epoch_us(time)",
             *(f"coalesce({name}, 0)" for name in _HEAD),
@@ -190,16 +197,16 @@ class PackedResults:
             for field, names in (("new", self._counts), ("crossed", self._lines))
             for name in names
             for row, track in zip(
-                *self._arrays("file_row_number", f'unnest({_quoted(name)}."{field}")'), strict=True
+                *self._arrays("file_row_number", f'unnest({sql_name(name)}."{field}")'), strict=True
             )
         ]
         return ResultColumns._make((*table[:7], tracks, counts, mentions))
 
     def _sightings(self, output: str, frame_of: Column) -> Sightings:
-        items = f"SELECT file_row_number AS row, unnest({_quoted(output)}.items) AS item"
+        items = f"SELECT file_row_number AS row, unnest({sql_name(output)}.items) AS item"
         corners = ", ".join(f"coalesce(item.box[{at}], 0)" for at in range(1, 5))
         found = self._run(
-            f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "  # noqa: S608
+            f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "
             f"{corners} FROM ({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
         )
         rows, track, label, score, *box = found.fetchnumpy().values()
@@ -209,19 +216,21 @@ class PackedResults:
         columns = frame_of[rows], track, coded, score, np.stack(box, axis=1)
         return Sightings._make((*(np.asarray(column)[order] for column in columns), list(codes)))
 
-    def _having(self, *fields: str) -> list[str]:
-        return [name for name, found in self._fields.items() if found.issuperset(fields)]
+    def _having(self, kind: str) -> list[str]:
+        """Returns the columns with the fields of the built-in *kind*, and perhaps more."""
+        declared = BUILT_IN[kind]
+        return [name for name, one in self._types.items() if _includes(one, declared)]
 
     @property
     def _source(self) -> str:
-        return "read_parquet('{}', file_row_number=true)".format(str(self._file).replace("'", "''"))
+        return parquet_source([str(self._file)], ", file_row_number=true")
 
     def _arrays(self, *expressions: str) -> list[Column]:
         named = ", ".join(f"{one} AS c{at}" for at, one in enumerate(expressions))
         return [np.asarray(column) for column in self._select(named).fetchnumpy().values()]
 
     def _select(self, columns: str, rest: str = "") -> Any:
-        return self._run(f"SELECT {columns} FROM {self._source} {rest}")  # noqa: S608
+        return self._run(f"SELECT {columns} FROM {self._source} {rest}")
 
     def _run(self, sql: str) -> Any:
         database = _database()
@@ -233,15 +242,22 @@ class PackedResults:
             raise HistoryError(f"{self._file} cannot be read: {error}") from None
 
 
-def main() -> None:
-    """Prints the results of the packed files and the period that standard input names."""
-    files, *span = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[list[str], int, int])
-    try:
-        found = [list(PackedResults(Path(file)).results(*span)) for file in files]
-    except EdgeError as error:
-        sys.exit(str(error).partition("\n")[0])
-    sys.stdout.buffer.write(msgspec.json.encode(found))
+def _includes(column: ColumnType, declared: ColumnType) -> bool:
+    if isinstance(column, ListType) and isinstance(declared, ListType):
+        return _includes(column.item, declared.item)
+    if isinstance(column, StructType) and isinstance(declared, StructType):
+        return all(_includes(column.fields.get(n), one) for n, one in declared.fields.items())
+    return column == declared
 
 
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+def _may_hold_events(column: ColumnType) -> bool:
+    if not isinstance(column, StructType):
+        return column == JSON
+    has_fields = bool(column.fields.keys() & {"items", "new", "crossed"})
+    return has_fields and not _includes(column, BUILT_IN["classification"])
+
+
+def read_period(request: bytes) -> bytes:
+    """Returns, as JSON, the results of the packed files and the period in *request*."""
+    files, *span = msgspec.json.decode(request, type=tuple[list[str], int, int])
+    return msgspec.json.encode([list(PackedResults(Path(file)).results(*span)) for file in files])

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from edgesdk.child import Child, ChildFailure, ChildTimeout
 from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.history.event_cache import (
     CachedEvents,
@@ -24,11 +25,14 @@ from edgesdk.history.event_cache import (
     save_cache,
     updated,
 )
+from edgesdk.history.line_types import line_types
 from edgesdk.history.result_columns import ResultLine
 
 _TIMEOUT_SECONDS = 60.0
 # Fewer new results than this are read when they are requested.
 _BEHIND_BYTES = 256 << 10
+# `-m` would put the working directory first in the path.
+_REFRESH = f"import sys; sys.path = [p for p in sys.path if p]; from {__name__} import main; main()"
 
 
 class _Summarise(msgspec.Struct, tag=True):
@@ -45,7 +49,7 @@ def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[Cached
     """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
     first. Raises HistoryError."""
     found: list[CachedEvents] = _ask(
-        "result_worker", _Summarise(list(files), seconds), list[CachedEvents]
+        f"{__name__}:_summarise", _Summarise(list(files), seconds), list[CachedEvents]
     )
     return found
 
@@ -56,7 +60,8 @@ def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[
         return []
     # Playback waits for this, and that module starts much faster.
     request = list(map(str, files)), start_ns, end_ns
-    found: list[list[ResultLine]] = _ask("result_columns", request, list[list[ResultLine]])
+    function = "edgesdk.history.result_columns:read_period"
+    found: list[list[ResultLine]] = _ask(function, request, list[list[ResultLine]])
     return found
 
 
@@ -73,6 +78,8 @@ def refresh_hour(folder: str) -> None:
     for files in filter(_is_behind, result_files(folder)):
         with suppress(EdgeError, OSError):  # a request for these events reports it
             save_cache(files, updated(files, read_cache(files)))
+            if files.lines:
+                line_types(files.path(".jsonl"), remember=True)
 
 
 class CacheRefresher:
@@ -106,34 +113,31 @@ class CacheRefresher:
                 self._process.wait(0.2)
 
     def _launch(self, folders: list[str]) -> None:
-        self._process = subprocess.Popen(_command("result_worker"), stdin=subprocess.PIPE)
+        self._process = subprocess.Popen([sys.executable, "-c", _REFRESH], stdin=subprocess.PIPE)
         assert self._process.stdin is not None
         with self._process.stdin as pipe:
             pipe.write(msgspec.json.encode(_Refresh(folders, os.getpid())))
 
 
-def main() -> None:
-    """Answers the request on standard input. Reports an error on standard error."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Summarise | _Refresh)
-    if isinstance(request, _Refresh):
-        _refresh(request)
-        return
+def _summarise(data: bytes) -> bytes:
+    request = msgspec.json.decode(data, type=_Summarise)
     answer: list[CachedEvents] = []
     until = time.monotonic() + request.seconds
-    try:
-        for files in request.files:
-            if answer and time.monotonic() > until:
-                break
-            try:
-                answer.append(updated(files, read_cache(files)))
-            except FileNotFoundError:  # packed or deleted meanwhile
-                answer.append(CachedEvents())
-    except (EdgeError, OSError) as error:
-        sys.exit(str(error).partition("\n")[0])
-    sys.stdout.buffer.write(msgspec.json.encode(answer))
+    for files in request.files:
+        if answer and time.monotonic() > until:
+            break
+        try:
+            answer.append(updated(files, read_cache(files)))
+        except FileNotFoundError:  # packed or deleted meanwhile
+            answer.append(CachedEvents())
+        except OSError as error:
+            raise HistoryError(str(error)) from None
+    return msgspec.json.encode(answer)
 
 
-def _refresh(request: _Refresh) -> None:
+def main() -> None:
+    """Updates the caches that standard input names."""
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Refresh)
     os.nice(10)
     for folder in request.folders:
         if os.getppid() != request.parent:
@@ -141,24 +145,11 @@ def _refresh(request: _Refresh) -> None:
         refresh_hour(folder)
 
 
-def _command(module: str) -> list[str]:
-    # `-m` would put the working directory first in the path.
-    path = "import sys; sys.path = [p for p in sys.path if p]"
-    return [sys.executable, "-c", f"{path}; from edgesdk.history.{module} import main; main()"]
-
-
-def _ask(module: str, request: Any, answer: Any) -> Any:
+def _ask(function: str, request: Any, answer: Any) -> Any:
     try:
-        done = subprocess.run(
-            _command(module),
-            input=msgspec.json.encode(request),
-            capture_output=True,
-            timeout=_TIMEOUT_SECONDS,
-            check=False,
-        )
-        return msgspec.json.decode(done.stdout, type=answer)
-    except subprocess.TimeoutExpired:
+        reply = Child(function).call(msgspec.json.encode(request), _TIMEOUT_SECONDS)
+    except ChildTimeout:
         raise HistoryError("reading the stored results timed out after a minute") from None
-    except msgspec.DecodeError:
-        lines = done.stderr.decode(errors="replace").strip().splitlines()
-        raise HistoryError(lines[-1] if lines else "the results reader was killed") from None
+    except (ChildFailure, OSError) as error:
+        raise HistoryError(f"the stored results were not read: {error}") from None
+    return msgspec.json.decode(reply, type=answer)

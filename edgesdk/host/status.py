@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import sys
 import threading
+from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from pathlib import Path
 
 from edgesdk.files import write_atomically
@@ -28,6 +30,12 @@ def publish_status(url: str | None) -> None:
             write_atomically(Path(file), json.dumps(status).encode())
         except OSError as error:
             log.warning("%s: %s; the node's status is not published", file, error.strerror)
+
+
+def prints_to_log() -> AbstractContextManager[object]:
+    """Sends what applications print to standard error, if a parent reads the summary on standard
+    output."""
+    return redirect_stdout(sys.stderr) if os.environ.get(STATUS_VARIABLE) else nullcontext()
 
 
 def follow_lifeline() -> None:

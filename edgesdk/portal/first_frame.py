@@ -1,12 +1,9 @@
-"""Reads a source URI from standard input and writes its first frame as a JPEG.
-
-Run as ``python -m edgesdk.portal.first_frame``. It is a separate process because malicious data may
-crash a decoder.
+"""Returns a video's first frame as a JPEG. The portal calls it in a separate process, because
+malicious data may crash a decoder.
 """
 
 from __future__ import annotations
 
-import sys
 import time
 from typing import Any
 
@@ -16,7 +13,7 @@ import numpy as np
 from edgesdk.capture import parse_source
 from edgesdk.capture.picture import SPARE_BYTES, row_bytes
 from edgesdk.capture.worker import open_reader
-from edgesdk.errors import CaptureError, EdgeError
+from edgesdk.errors import CaptureError
 
 __all__ = ["first_frame"]
 
@@ -47,8 +44,6 @@ def _jpeg(image: Any) -> bytes:
     return cv2.imencode(".jpg", image)[1].tobytes()
 
 
-if __name__ == "__main__":
-    try:
-        sys.stdout.buffer.write(first_frame(sys.stdin.read()))
-    except EdgeError as error:
-        sys.exit(str(error))
+def reply(address: bytes) -> bytes:
+    """Calls :func:`first_frame` for a :class:`~edgesdk.child.Child`."""
+    return first_frame(address.decode())

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 import threading
 import time
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
+from edgesdk.child import Child, ChildFailure, ChildTimeout
 from edgesdk.errors import CaptureError, EdgeError, PortalError
 from edgesdk.portal.cameras import Cameras
 from edgesdk.portal.fetch import fetch_picture, with_option
@@ -21,11 +19,6 @@ _FRESH_S = 60.0
 _KEPT_BYTES = 64 << 20
 _WORKERS = 6
 _VIDEO_S = 15.0
-# `-m` would import from the working directory first, which may be a checkout without the C module.
-_FIRST_FRAME = (
-    "import runpy, sys; sys.path = [p for p in sys.path if p]; "
-    "runpy.run_module('edgesdk.portal.first_frame', run_name='__main__')"
-)
 _PERIOD_S = 1.0
 _A_SECOND = 3  # maximum scheduled health checks per second
 
@@ -122,18 +115,10 @@ def _first_frame(address: str) -> bytes:
     """Returns a video's first frame as a JPEG. It is decoded in a separate process, because
     malicious data may crash a decoder.
     """
-    # Pass the URL on standard input, because all local users can see arguments.
+    child = Child("edgesdk.portal.first_frame:reply", {"OPENCV_FOR_THREADS_NUM": "1"})
     try:
-        done = subprocess.run(
-            [sys.executable, "-c", _FIRST_FRAME],
-            input=address.encode(),
-            capture_output=True,
-            timeout=_VIDEO_S,
-            env={**os.environ, "OPENCV_FOR_THREADS_NUM": "1"},
-        )
-    except subprocess.TimeoutExpired:
+        return child.call(address.encode(), _VIDEO_S)
+    except ChildTimeout:
         raise CaptureError(f"no frame within {_VIDEO_S:g} s") from None
-    if done.returncode or not done.stdout:
-        last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise CaptureError(last[:200] or "its video cannot be decoded")
-    return done.stdout
+    except ChildFailure as failure:
+        raise CaptureError(f"{failure!s:.200}") from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import os
 import statistics
 import subprocess
 import sys
@@ -182,20 +183,25 @@ class Profiler:
             fps=fps,
             config=self.config,
         )
+        reader, writer = os.pipe()  # not standard output, to which the application may print
         with (
-            tempfile.TemporaryFile() as words,
+            open(reader, "rb") as replies,
+            open(writer, "wb") as theirs,
+            tempfile.TemporaryFile() as errors,
             subprocess.Popen(
-                [sys.executable, "-c", _START],
+                [sys.executable, "-c", _START, str(writer)],
                 stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=words,
+                stdout=subprocess.DEVNULL,
+                stderr=errors,
+                pass_fds=[writer],
             ) as process,
         ):
+            theirs.close()
             assert process.stdin is not None
             try:
                 process.stdin.write(msgspec.json.encode(task) + b"\n")
                 process.stdin.flush()
-                yield _lines(process, words)
+                yield _lines(process, replies, errors)
             finally:
                 process.stdin.close()
                 try:
@@ -204,9 +210,10 @@ class Profiler:
                     process.kill()
 
 
-def _lines(process: subprocess.Popen[bytes], words: IO[bytes]) -> Iterator[Ready | Second]:
-    assert process.stdout is not None
-    for line in process.stdout:
+def _lines(
+    process: subprocess.Popen[bytes], replies: IO[bytes], words: IO[bytes]
+) -> Iterator[Ready | Second]:
+    for line in replies:
         if line.startswith(b'{"schema"'):
             raise EdgeError(json.loads(line)["error"]["message"])
         said: Ready | Second = msgspec.json.decode(line, type=Ready | Second)

@@ -12,7 +12,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.graph import Application, load_application
 from edgesdk.graph.application import BuiltApplication
 from edgesdk.inference.host import cpu_seconds, helpers
-from edgesdk.records import error_document, print_line
+from edgesdk.records import encode_line, error_document
 
 _TICK_S = 1.0
 
@@ -86,15 +86,24 @@ class Muted(Application[Any]):
 
 
 def main() -> int:
-    try:
-        _run(msgspec.json.decode(sys.stdin.buffer.readline(), type=Task))
-    except EdgeError as error:
-        print_line(error_document(error))
-        return error.exit_code
+    """Runs the task on standard input, and reports to the descriptor on the command line."""
+    descriptor = int(sys.argv[1])
+    os.set_inheritable(descriptor, False)
+    with open(descriptor, "wb") as replies:
+
+        def report(document: object) -> None:
+            replies.write(encode_line(document))
+            replies.flush()
+
+        try:
+            _run(msgspec.json.decode(sys.stdin.buffer.readline(), type=Task), report)
+        except EdgeError as error:
+            report(error_document(error))
+            return error.exit_code
     return 0
 
 
-def _run(task: Task) -> None:
+def _run(task: Task, report: Callable[[object], None]) -> None:
     from edgesdk.config import Config
     from edgesdk.runtime import Node
 
@@ -123,13 +132,13 @@ def _run(task: Task) -> None:
             snapshot = node.snapshot()
             if not told:
                 told = True
-                print_line(
+                report(
                     Ready(
                         sizes={n: (c.width, c.height) for n, c in snapshot.cameras.items()},
                         rates={n: c.fps for n, c in snapshot.cameras.items()},
                     )
                 )
-            print_line(_second(node))
+            report(_second(node))
 
 
 def _second(node: Any) -> Second:

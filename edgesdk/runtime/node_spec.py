@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,6 +14,7 @@ import msgspec
 
 from edgesdk.capture import Source, parse_source
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
+from edgesdk.config import state_directory as state_directory
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application, compile_applications, load_application
 from edgesdk.graph.plan import Card, ExecutionPlan
@@ -33,15 +33,6 @@ def node_name(config: NodeConfig) -> str:
     if config.name:
         return config.name
     return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:64].strip("-.") or "node"
-
-
-def state_directory(config: NodeConfig) -> Path:
-    """Returns ``[node] state``, or ``$XDG_STATE_HOME/edgesdk``; does not create it."""
-    if config.state:
-        return Path(config.state)
-    home = os.environ.get("XDG_STATE_HOME", "")
-    base = Path(home) if os.path.isabs(home) else Path.home() / ".local" / "state"
-    return base / "edgesdk"
 
 
 def cache_directory(config: NodeConfig) -> Path:

@@ -15,7 +15,8 @@ from edgesdk.config import Config, HistoryConfig
 from edgesdk.errors import ConfigError, HistoryError
 from edgesdk.history.archive import Archive
 from edgesdk.history.forgetting import forget_span
-from edgesdk.history.node_history import history_root, open_history
+from edgesdk.history.location import history_root
+from edgesdk.history.node_history import open_history
 from edgesdk.history.ownership import MARK_FILE
 from edgesdk.history.query import pack_hour
 from edgesdk.history.values import ValueReader

@@ -22,11 +22,11 @@ export function queryForm(section) {
     const clock = setInterval(() => { status.textContent = `running, ${Math.round((Date.now() - began) / 1000)} s`; }, 500);
     run.disabled = true;
     try {
-      const { columns, rows, truncated } = await postJson("/past/query", statement);
+      const { columns, rows, truncated, warnings } = await postJson("/past/query", statement);
       const facts = [`${rows.length} ${rows.length === 1 ? "row" : "rows"} in ${((Date.now() - began) / 1000).toFixed(1)} s`];
       if (rows.length > SHOWN_ROWS) facts.push(`the table shows the first ${SHOWN_ROWS}`);
       if (truncated) facts.push("further rows are cut off: use edgesdk query --csv for all of them");
-      status.textContent = facts.join("; ");
+      status.textContent = [...facts, ...warnings].join("; ");
       table.querySelector("thead").replaceChildren(tableRow(columns, "th"));
       table.querySelector("tbody").replaceChildren(...rows.slice(0, SHOWN_ROWS).map((row) => tableRow(row, "td")));
       table.hidden = csv.hidden = false;

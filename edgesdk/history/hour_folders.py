@@ -1,0 +1,65 @@
+"""Lists the days, hours and result files of a history by their names.
+
+A query starts with this, so it imports no numerical library.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from datetime import date
+from pathlib import Path
+
+SECOND = 1_000_000_000
+HOUR_NS = 3600 * SECOND
+DAY_NS = 24 * HOUR_NS
+HISTORY_VERSION = 1
+"""The format of a history folder and of all that is in it, except ``values.sqlite``."""
+
+_DAY = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+_HOURS = {f"{hour:02}": hour * HOUR_NS for hour in range(24)}
+_PACKED = re.compile(r".+\.[0-9a-f]{8}\.parquet")
+
+
+def names_in(folder: Path | str) -> list[str]:
+    """Returns the entries of *folder*; none if it cannot be read."""
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return []
+
+
+def days_of(camera_folder: str) -> Iterator[tuple[int, str]]:
+    """Yields start (nanoseconds since 1970) and path of each day of a camera, in any order."""
+    for day in filter(_DAY.fullmatch, names_in(camera_folder)):
+        try:
+            number = (date.fromisoformat(day) - date(1970, 1, 1)).days
+        except ValueError:
+            continue  # not written by edgesdk
+        yield number * DAY_NS, f"{camera_folder}/{day}"
+
+
+def hours_of(day_ns: int, day_folder: str) -> Iterator[tuple[int, str]]:
+    """Yields start and path of each hour of a day, in any order."""
+    for name in _HOURS.keys() & names_in(day_folder):
+        yield day_ns + _HOURS[name], f"{day_folder}/{name}"
+
+
+def results_of(hour_folder: str) -> list[tuple[str, str]]:
+    """Returns application and path of each file in an hour that is named as results are."""
+    # Most entries are video files.
+    names = sorted([name for name in names_in(hour_folder) if name[-1] in "lt"])
+    return [(app, f"{hour_folder}/{name}") for name in names if (app := application_of(name))]
+
+
+def application_of(name: str) -> str:
+    """Returns the application whose results a file of this *name* holds; empty for other files."""
+    if name.endswith(".jsonl"):
+        return name.removesuffix(".jsonl")
+    return name.rsplit(".", 2)[0] if _PACKED.fullmatch(name) else ""
+
+
+def is_packed_name(file: Path | str) -> bool:
+    """Returns whether *file* is named as packed results are: ``people.5b20a39a.parquet``."""
+    return bool(_PACKED.fullmatch(os.path.basename(file)))
