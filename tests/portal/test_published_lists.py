@@ -279,6 +279,25 @@ def test_an_oversize_list_is_refused_before_it_is_parsed(kind: str) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.parametrize(
+    ("name", "xml"),
+    [
+        ("xl/worksheets/1.xml", "<row>{}</row>"),
+        ("xl/data.bin", "<worksheet><sheetData><row>{}</row></sheetData></worksheet>"),
+        ("xl/sharedStrings.xml", "<sst><si>{}</si></sst>"),
+    ],
+)
+def test_a_huge_row_is_refused_before_it_is_parsed(name: str, xml: str) -> None:
+    with pytest.raises(PortalError, match="a row of the workbook is larger"):
+        read(zipped({"xl/workbook.xml": "", name: xml.format("<c/>" * 2_000_000)}))
+
+
+def test_many_wide_rows_in_a_small_workbook_are_refused_before_they_are_parsed() -> None:
+    sheet = f"<row>{'<c/>' * 16_000}</row>" * 1000
+    with pytest.raises(PortalError, match="cells and formats in a file of this size"):
+        read(zipped({"xl/workbook.xml": "", "xl/worksheets/1.xml": sheet}))
+
+
 def test_an_archive_is_refused_by_its_unpacked_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("edgesdk.portal.lists.table.MAX_BYTES", 1000)
     with pytest.raises(PortalError, match="when unpacked"):

@@ -23,6 +23,11 @@ from edgesdk.portal.lists.values import address_of, is_address
 
 _MAX_CELLS = 50 * MAX_ROWS  # including the empty ones to the left of a filled cell
 _MAX_PART_BYTES = 16 << 20  # of the parts that openpyxl loads whole, such as the styles
+_MAX_ROW_ELEMENTS = 250_000  # Excel has 16,384 columns
+_ELEMENTS_PER_BYTE = 16  # of the compressed file; a real list has about one
+_ROW_ENDS = (b"row>", b"si>", b"hyperlink ", b"mergeCell ")
+_CELL_DATA_NAME = re.compile(r"worksheets/.*\.xml\Z|sharedStrings")
+_CELL_DATA_ROOT = re.compile(rb"<(?:\w+:)?(?:worksheet|sst|sheetData)[\s>]")
 _LINK = re.compile(rb"<(?:\w+:)?hyperlink\s([^<>]*)>")
 _MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+\d+):[A-Z]+(\d+)"')
 _ATTRIBUTE = re.compile(rb'\b(ref|id)="([^":]*)')
@@ -37,7 +42,7 @@ def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> Lis
     By default, reads the visible sheet with the most addresses in its first rows, and all others
     that have its columns. Raises PortalError.
     """
-    _check_size(archive)
+    _check_size(archive, len(data))
     with _reading(), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about styles and extensions, which are not needed
         book = openpyxl.load_workbook(
@@ -66,17 +71,39 @@ def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> Lis
     return ListTable("xlsx", found, notes, list(visible))
 
 
-def _check_size(archive: zipfile.ZipFile) -> None:
-    """Counts the rows without parsing them."""
-    rows = 0
+def _check_size(archive: zipfile.ZipFile, file_bytes: int) -> None:
+    """Counts rows and XML elements without parsing them, and stops at the first excess. openpyxl
+    builds a whole row in memory before it returns any of it."""
+    rows = elements = 0
+    max_elements = 1_000_000 + _ELEMENTS_PER_BYTE * file_bytes
     for member in archive.infolist():
-        if "worksheets/" in member.filename and member.filename.endswith(".xml"):
-            with archive.open(member) as stream:
-                while chunk := stream.read(1 << 20):
-                    rows += chunk.count(b"row>")
-                    check_count(rows)
-        elif member.filename.endswith(("styles.xml", "workbook.xml", "Types].xml")):
+        if member.filename.endswith(("styles.xml", "workbook.xml", "Types].xml")):
             check_count(member.file_size, "bytes of styles and names", _MAX_PART_BYTES)
+        in_row = row_bytes = 0
+        for chunk in _cell_data(archive, member):
+            rows += chunk.count(b"row>")
+            check_count(rows)
+            count = chunk.count(b"<")
+            elements += count
+            check_count(elements, "cells and formats in a file of this size", max_elements)
+            in_row, row_bytes = in_row + count, row_bytes + len(chunk)
+            if in_row > _MAX_ROW_ELEMENTS or row_bytes > _MAX_PART_BYTES:
+                raise PortalError(
+                    "a row of the workbook is larger than a spreadsheet program writes: save the "
+                    "list as CSV, with one camera per row"
+                )
+            if any(end in chunk for end in _ROW_ENDS):
+                in_row = row_bytes = 0
+
+
+def _cell_data(archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> Iterator[bytes]:
+    """Yields *member* in chunks if it is a worksheet or holds the cells' texts, under any name."""
+    with archive.open(member) as stream:
+        chunks = (part.replace(b"\0", b"") for part in iter(lambda: stream.read(1 << 18), b""))
+        head = next(chunks, b"")  # without the zero bytes of UTF-16
+        if _CELL_DATA_NAME.search(member.filename) or _CELL_DATA_ROOT.search(head):
+            yield head
+            yield from chunks
 
 
 @contextmanager
