@@ -26,7 +26,7 @@ __all__ = [
     "ring_slots",
 ]
 
-_TAG = struct.Struct("<Qqq")
+_TAG = struct.Struct("<QqqQ")
 TAG_BYTES = _TAG.size
 # Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
 _RING_BYTES = 19_000_000
@@ -51,11 +51,15 @@ class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FrameTag(NamedTuple):
-    """Follows the pixels of a frame in a private ring. The fields are those of FrameInfo."""
+    """Follows the pixels of a frame in a private ring. The fields are those of FrameInfo.
+
+    *epoch* is the ring's, but keeps increasing if the ring is lost and created again.
+    """
 
     sequence: int
     keyframe_interval_ns: int
     origin_ns: int
+    epoch: int = 0
 
     def write(self, slot: NDArray[np.uint8], offset: int) -> None:
         _TAG.pack_into(slot.data, offset, *self)

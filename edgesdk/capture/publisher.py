@@ -59,6 +59,7 @@ class Publisher:
         self._published = 0  # the ring's sequence number
         self._picker, self._keyframes = FramePicker(), KeyframeClock()
         self._incarnation = 0  # of this worker
+        self._epoch = config.epoch  # see FrameTag
         self._interval_ns = 0  # between keyframes
         self._size = 0, 0
         self._told_ns = 0
@@ -151,8 +152,8 @@ class Publisher:
                 self._commit_public(picture, _properties(picture, capture_ns, rate, planar=False))
             if self.recorder is not None and self._writer is not None:
                 sequence = tag.sequence if self._private else self._published
-                epoch, origin_ns = self._writer.epoch, self._pace.origin_ns
-                self.recorder.note(picture.recorded, sequence, epoch, properties, origin_ns)
+                origin_ns = self._pace.origin_ns
+                self.recorder.note(picture.recorded, sequence, self._epoch, properties, origin_ns)
         self._sequence = tag.sequence if self._private else self._published
         self._count(picture, urgent=wanted)
         if not self._attended:
@@ -185,7 +186,7 @@ class Publisher:
             writer.abort()
             raise
         if self._private:
-            tag.write(slot, size)
+            tag._replace(epoch=self._epoch).write(slot, size)
             size += TAG_BYTES
         self._published = writer.commit(properties, size)
         return True
@@ -261,6 +262,8 @@ class Publisher:
             )
         except RingError as error:
             raise CaptureError(f"ring {self._ring}: {error}") from error
+        # A new ring starts at epoch 1, as after SIGTERM or if someone emptied /dev/shm.
+        self._epoch = max(self._writer.epoch, self._epoch + 1)
         return self._writer
 
     def _begin(self, writer: RingWriter, size: int) -> NDArray[np.uint8] | None:
@@ -291,7 +294,7 @@ class Publisher:
             frames=self.frames,
             sequence=self._sequence,
             published=self._published,
-            incarnation=1 if self._writer is None else self._writer.epoch,
+            incarnation=1 if self._writer is None else self._epoch,
             width=picture.width,
             height=picture.height,
             fps=round(self._rate(), 2),

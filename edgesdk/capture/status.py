@@ -95,5 +95,7 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The slots that the private ring has however large the frames are."""
     sequence: int = 0
     """The newest frame that the previous worker reported."""
+    epoch: int = 0
+    """The latest epoch that a previous worker reported."""
     origin_ns: int = 0
     """The time origin of a file that the previous worker reported."""

@@ -330,6 +330,7 @@ class CaptureSupervisor:
                 resume=camera.base is not None,
                 demand=camera.sent,
                 sequence=max(0, camera.status.sequence),
+                epoch=camera.status.incarnation,
                 origin_ns=0 if camera.base is None else camera.origin_ns,
                 **camera.more,
             )

@@ -13,16 +13,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recorder import FRAME_ROW, FRAMES_FILE, video_name
-from edgesdk.capture.recording_files import video_ms
+from edgesdk.capture.recording_files import HOUR_MS, video_ms
 from edgesdk.capture.recording_reader import SELECTED_ROW
 from edgesdk.durations import parse_time
 from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.frame_ids import live_incarnations
 from edgesdk.history.hour_files import read_rows
 from edgesdk.history.hour_folders import HOUR_NS as HOUR_NS
 from edgesdk.history.hour_folders import SECOND as SECOND
 from edgesdk.history.hour_folders import days_of, hours_of, names_in, results_of
 from edgesdk.history.ownership import HISTORY_VERSION, MARK_FILE
-from edgesdk.history.values import VALUES_FILE, last_incarnation
+from edgesdk.history.values import VALUES_FILE, last_incarnation, sample_incarnations
 from edgesdk.history.verdicts import VERDICTS_FILE
 from edgesdk.stores import check_document, check_folder
 
@@ -173,7 +174,7 @@ class Archive:
         found = [
             hour.begins_ns
             for hour in self.hours(camera)
-            if (hour.folder / FRAMES_FILE).exists() and len(_of_hour(hour, start_ns, end_ns))
+            if (hour.folder / FRAMES_FILE).exists() and len(_stored_rows(hour, start_ns, end_ns))
         ]
         if not found:
             return start_ns, start_ns
@@ -183,11 +184,24 @@ class Archive:
         """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
         in the order of their numbers.
         """
+        # Whole hours, because frames outside the period may have the same ids.
         hours = self._hours_of(camera, start_ns, end_ns)
-        parts = [np.zeros(0, SELECTED_ROW)]
-        parts += [_of_hour(hour, start_ns, end_ns) for hour in hours]
-        found = np.concatenate(parts)
-        return found[np.argsort(found, order=("incarnation", "sequence"), kind="stable")]
+        indexes = {hour: _plausible_rows(hour) for hour in hours if _reaches(hour, start_ns)}
+        indexes = {hour: rows for hour, rows in indexes.items() if len(rows)}
+        if not indexes:
+            return np.zeros(0, SELECTED_ROW)
+        known: dict[int, int] = {}
+        for hour in indexes:
+            known |= sample_incarnations(hour.folder / VALUES_FILE)
+        incarnations = live_incarnations(list(indexes.values()), known)
+        parts = []
+        for hour, rows in indexes.items():
+            own, incarnations = incarnations[: len(rows)], incarnations[len(rows) :]
+            chosen = _available(hour, rows, start_ns, end_ns)
+            parts.append(_selection(hour, rows[chosen]))
+            parts[-1]["incarnation"] = own[chosen]
+        selected = np.concatenate(parts)
+        return selected[np.lexsort((selected["sequence"], selected["incarnation"]))]
 
     def _hours_of(self, camera: str, start_ns: int, end_ns: int) -> list[Hour]:
         """Returns the hours whose files may reach into the period."""
@@ -235,24 +249,41 @@ def _last_ns(hour: Hour) -> int:
     return 1 << 62
 
 
-def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
-    if hour.begins_ns + HOUR_NS + _OVERLAP_NS <= start_ns or hour.begins_ns >= end_ns:
-        return np.zeros(0, FRAME_ROW)
-    if hour.begins_ns + HOUR_NS < start_ns and _last_ns(hour) < start_ns - 2 * _USUAL_FILE_NS:
-        return np.zeros(0, FRAME_ROW)  # saves reading megabytes
+def _reaches(hour: Hour, start_ns: int) -> bool:
+    """Returns whether *hour* may have frames from *start_ns* on, without reading its index."""
+    if hour.begins_ns + HOUR_NS + _OVERLAP_NS <= start_ns:
+        return False
+    return hour.begins_ns + HOUR_NS >= start_ns or _last_ns(hour) >= start_ns - 2 * _USUAL_FILE_NS
+
+
+def _plausible_rows(hour: Hour) -> NDArray[np.void]:
+    """Returns the index of *hour* without the garbage that a power cut may leave."""
     rows = read_rows(hour.folder)
-    rows = rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)]
-    if len(rows):
-        there = set(names_in(hour.folder))  # files are deleted when the disk is full
-        gone = [ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) not in there]
-        rows = rows[~np.isin(rows["file_ms"], gone)] if gone else rows
-    return rows
+    is_valid = (rows["file_ms"] < HOUR_MS) & (rows["utc_ns"] > 0)
+    return rows if is_valid.all() else rows[is_valid]
 
 
-def _of_hour(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
-    rows = _stored_rows(hour, start_ns, end_ns)
-    found = np.zeros(len(rows), SELECTED_ROW)
+def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
+    if hour.begins_ns >= end_ns or not _reaches(hour, start_ns):
+        return np.zeros(0, FRAME_ROW)
+    rows = read_rows(hour.folder)
+    return rows[_available(hour, rows, start_ns, end_ns)]
+
+
+def _available(hour: Hour, rows: NDArray[np.void], start_ns: int, end_ns: int) -> NDArray[np.intp]:
+    """Returns the positions of those *rows* that are in the period and still have their video."""
+    positions = np.flatnonzero((rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns))
+    if not len(positions):
+        return positions
+    files, names = rows["file_ms"][positions], set(names_in(hour.folder))
+    # Files are deleted when the disk is full.
+    deleted = [ms for ms in np.unique(files) if video_name(int(ms)) not in names]
+    return positions[~np.isin(files, deleted)]
+
+
+def _selection(hour: Hour, rows: NDArray[np.void]) -> NDArray[np.void]:
+    selection = np.zeros(len(rows), SELECTED_ROW)
     for name in FRAME_ROW.names or ():
-        found[name] = rows[name]
-    found["hour"] = hour.name.encode()
-    return found
+        selection[name] = rows[name]
+    selection["hour"] = hour.name.encode()
+    return selection

@@ -137,6 +137,17 @@ class _Gates:
         return found is not False
 
 
+def _continue_ids(rows: NDArray[np.void], last: tuple[int, int]) -> tuple[int, int]:
+    """Raises the incarnations of *rows* unless they follow the frame id *last*, as where an index
+    has reused ids. Returns the last id."""
+    if not len(rows):
+        return last
+    first = int(rows["incarnation"][0]), int(rows["sequence"][0])
+    if last != (0, 0) and first <= last:
+        rows["incarnation"] += last[0] + 1 - first[0]
+    return int(rows["incarnation"][-1]), int(rows["sequence"][-1])
+
+
 def _quick_ones(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]:
     """Returns the frames for a quick run: those already processed, and the key frames of files that
     have none.
@@ -181,11 +192,13 @@ class _Selection:
                     asks = _Gates(
                         values if known else None, all_stored=known and self._complete and not quick
                     )
+                    last = 0, 0
                     # A day at a time: a week of a camera has fifteen million frames.
                     for begin in range(start_ns, end_ns, _DAY_NS):
                         rows = self._archive.pictures(
                             self._camera, begin, min(end_ns, begin + _DAY_NS)
                         )
+                        last = _continue_ids(rows, last)
                         rows = _quick_ones(rows, values) if self._quick else rows
                         tell((begin - start_ns) / (end_ns - start_ns))
                         needed = self._needed(

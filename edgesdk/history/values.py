@@ -242,6 +242,23 @@ def _open_to_read(file: Path, *, locked: bool = False) -> sqlite3.Connection:
     return database
 
 
+def _open_on_full_disk(file: Path) -> sqlite3.Connection:
+    """Opens *file* in a locked folder as :func:`_open_to_read` does, also without room for the
+    shared-memory file that a write-ahead log usually needs."""
+    try:
+        return _open_to_read(file, locked=True)
+    except sqlite3.OperationalError:
+        # https://www.sqlite.org/wal.html#use_of_wal_without_shared_memory
+        database = sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&vfs=unix-none", uri=True)
+    try:
+        database.execute("PRAGMA locking_mode=EXCLUSIVE")
+        _version(database, file)
+    except BaseException:
+        database.close()
+        raise
+    return database
+
+
 def _version(database: sqlite3.Connection, file: Path) -> int:
     """Returns the format version, 0 if unmarked. Raises HistoryError for a newer one."""
     found = int(database.execute("PRAGMA user_version").fetchone()[0])
@@ -257,7 +274,7 @@ def is_value_store(file: Path) -> bool:
     """Returns whether edgesdk wrote *file*, in a folder that the caller has locked. Raises
     HistoryError where it has a newer format, or cannot be read now."""
     try:
-        with contextlib.closing(_open_to_read(file, locked=True)) as database:
+        with contextlib.closing(_open_on_full_disk(file)) as database:
             tables = _tables(database)
     except sqlite3.OperationalError as error:
         raise HistoryError(f"{file} cannot be read: {error}") from None
@@ -270,7 +287,7 @@ def stored_frames(file: Path) -> tuple[dict[FrameKey, int], dict[FrameKey, int]]
     """Returns how many values and gate decisions each frame has in *file*, and the capture times
     that it knows. The caller has locked the folder. Raises sqlite3.Error and HistoryError."""
     counts: Counter[FrameKey] = Counter()
-    with contextlib.closing(_open_to_read(file, locked=True)) as database:
+    with contextlib.closing(_open_on_full_disk(file)) as database:
         tables = _tables(database)
         for table in tables & {"vals", "gates"}:
             counts.update(database.execute(f"SELECT incarnation, sequence FROM {table}"))  # noqa: S608
@@ -302,6 +319,21 @@ def _execution(database: sqlite3.Connection, provenance: Provenance) -> int:
     database.execute("INSERT OR IGNORE INTO executions(provenance) VALUES(?)", (data,))
     found = database.execute("SELECT id FROM executions WHERE provenance = ?", (data,))
     return int(found.fetchone()[0])
+
+
+def sample_incarnations(file: Path) -> dict[int, int]:
+    """Returns the incarnation of the first and last frame of each in a file of values, by capture
+    time. Empty if it cannot be read, or has no times."""
+    samples = {}
+    with (
+        contextlib.suppress(sqlite3.Error, HistoryError),
+        contextlib.closing(_open_to_read(file, locked=True)) as database,
+    ):
+        for incarnation, first_ns, last_ns in database.execute(
+            "SELECT incarnation, min(utc_ns), max(utc_ns) FROM frame_times GROUP BY 1 ORDER BY 1"
+        ):
+            samples[first_ns] = samples[last_ns] = incarnation
+    return samples
 
 
 def last_incarnation(file: Path) -> int:

@@ -177,10 +177,8 @@ class CameraFeed:
                 self._supervisor.acknowledge(self.name, taken[-1].sequence)
         for frame in taken:
             if waiting:
-                self._last, self._sequence = (
-                    (frame.epoch, frame.sequence),
-                    self._tag(frame).sequence,
-                )
+                tag = self._tag(frame)
+                self._last, self._sequence = (tag.epoch, frame.sequence), tag.sequence
             else:
                 self._take(frame)
         full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
@@ -302,11 +300,11 @@ class CameraFeed:
             told = self._read_status().origin_ns
             if told or self._origin_ns is None:
                 self._origin_ns = told or frame.properties.capture_mono_ns
-        return FrameTag(frame.sequence, 0, self._origin_ns or 0)
+        return FrameTag(frame.sequence, 0, self._origin_ns or 0, frame.epoch)
 
     def _take(self, frame: Frame) -> None:
         tag, properties = self._tag(frame), frame.properties
-        self._note_gap(frame, tag.sequence)
+        self._note_gap(frame, tag)
         if self._tagged and self._limit is not None and self.frames >= self._limit:
             return  # the limit was reached among the skipped frames
         self.frames += 1
@@ -332,22 +330,23 @@ class CameraFeed:
         else:
             self.pipeline.frame(info, view, now)
 
-    def _note_gap(self, frame: Frame, sequence: int) -> None:
-        """Counts the frames before *frame*, whose number is *sequence*: those that the ring carried
-        were lost, and the others were skipped by the worker."""
-        incarnation = self._before + frame.epoch
+    def _note_gap(self, frame: Frame, tag: FrameTag) -> None:
+        """Counts the frames before *frame*: those that the ring carried were lost, and the others
+        were skipped by the worker."""
+        sequence = tag.sequence
         if self._last is not None:
             lost = frame.sequence - self._last[1] - 1
             if lost < 0:
-                # The sequence restarted at one, so this is a new ring, regardless of its epoch.
-                self._before += self._last[0] - frame.epoch + 1
-                incarnation = self._before + frame.epoch
+                # The sequence restarted at one, so this is a new ring. A worker has allowed for
+                # that in its tags and its recording, but another program has not.
+                self._before += max(0, self._last[0] - tag.epoch + 1)
                 lost, self._sequence = frame.sequence - 1, 0
             if lost:
                 self.frames += lost
                 self.pipeline.lost(lost)
             self._skip(sequence - self._sequence - 1 - lost)
-        self._last, self._sequence = (frame.epoch, frame.sequence), sequence
+        self._last, self._sequence = (tag.epoch, frame.sequence), sequence
+        incarnation = self._before + tag.epoch
         if incarnation != self.incarnation:
             self.incarnation = incarnation
             self.incarnations += 1
@@ -379,6 +378,12 @@ class CameraFeed:
             full, self._full = status.dropped_full - self._full, status.dropped_full
             self.frames += full
             self.pipeline.lost(full)
+        is_behind = self._tagged and self._last is not None and status.incarnation > self._last[0]
+        if is_behind and self.reader is not None and self._seen_all():
+            # Someone removed the ring, so its reader is not told that the worker has a new one.
+            self._close()
+            self._more = True
+            return
         ended = empty and status.state is CameraState.ENDED and self._seen_all()
         if ended or (self._limit is not None and self.frames >= self._limit):
             self.finish()
