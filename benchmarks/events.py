@@ -35,7 +35,7 @@ from playwright.sync_api import Page, sync_playwright
 
 from edgesdk.capture.recording_files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.history.archive import HOUR_NS, SECOND, Archive
-from edgesdk.history.query import pack_hour
+from edgesdk.history.packing import pack_hour
 from edgesdk.history.result_worker import refresh_hour
 from edgesdk.records import CaptureTime, Provenance, ResultRecord, StageTimes, encode_line
 

@@ -1,11 +1,12 @@
 """What it costs to keep the past, and to ask it.
 
-usage: python benchmarks/history.py [--only recording|kills|week|spread|helping]
+usage: python benchmarks/history.py [--only recording|kills|week|year|spread|helping]
 
 A 1080p camera of 25 pictures a second is read over RTSP by two workers at once, and one of them
 records. Then workers are killed while they record, and what they left is compared with what was
 seen live. Last, "peak hours" is asked of a week of 16 cameras at 5 pictures a second, 48 million
-results: one synthetic day of one camera, packed as a node packs it and linked 112 times. Sixteen
+results: one synthetic day of one camera, packed as a node packs it and linked 112 times. Short
+queries are put to a year of four cameras, beside a history that has only its last day. Sixteen
 helpers, which only wait, share a camera's past with its node. And a node with live cameras works
 off another one's past, every other ten seconds: what do its own lose by it?
 """
@@ -39,8 +40,10 @@ from edgesdk.errors import CaptureError
 from edgesdk.history.archive import Archive
 from edgesdk.history.fill import FillRequest, FillServer
 from edgesdk.history.helpers import Helpers
+from edgesdk.history.packing import pack_hour
 from edgesdk.history.pictures import pixels_of
-from edgesdk.history.query import pack_hour
+from edgesdk.history.query import ask
+from edgesdk.history.result_worker import refresh_hour
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.shm_cleanup import shm_name
@@ -170,13 +173,14 @@ def watch(url: str, record: Path, seconds: float) -> dict[int, tuple[int, bytes]
     return live
 
 
-def day_of_results(folder: Path) -> list[Path]:
-    """Makes the packed results of one camera and day, an hour a folder."""
+def day_of_results(
+    folder: Path, begin: int = 1_797_465_600 * 10**9, count: int = 24, *, pack: bool = True
+) -> list[Path]:
+    """Makes the results of one camera for *count* hours from *begin*, and returns their files."""
     hours: list[Path] = []
     random = np.random.default_rng(1)
-    begin = 1_797_465_600 * 10**9  # a midnight
     track = total = 0
-    for hour in range(24):
+    for hour in range(count):
         place = hour_folder(folder / "model", begin + hour * HOUR)
         place.mkdir(parents=True)
         busy = 0.002 + 0.02 * max(0.0, np.sin((hour - 6) * np.pi / 12)) ** 2
@@ -220,8 +224,9 @@ def day_of_results(folder: Path) -> list[Path]:
             }
             lines.append(msgspec.json.encode(record))
         (place / "people.jsonl").write_bytes(b"\n".join(lines) + b"\n")
-        pack_hour(place)
-        hours += place.glob("people.*.parquet")
+        if pack:
+            pack_hour(place)
+        hours += place.glob("people.*")
     return hours
 
 
@@ -247,6 +252,45 @@ def week(folder: Path) -> None:
     print(f"16 cameras, 7 days, {size:.1f} GB: peak hours in {took:.1f} s, {cpu:.1f} s of CPU")
     print(f"(reach: below 10), {peak / 1000:.0f} MB (reach: below 150)")
     print("\n".join(answer[:4]))
+
+
+def year(folder: Path) -> None:
+    """Prints the time of short queries over a year of four cameras, and over its last day alone.
+
+    The last two hours are JSON lines, as on a running node. All earlier ones link one packed hour.
+    """
+    now = time.time_ns() // HOUR * HOUR
+    (packed,) = day_of_results(folder / "packed", now - 2 * HOUR, 1)
+    recent = day_of_results(folder / "lines", now - HOUR, 2, pack=False)
+    for name, days in (("day", 1), ("year", 365)):
+        for camera in range(4):
+            for age in range(24 * days):
+                place = hour_folder(folder / name / f"camera-{camera}", now - age * HOUR)
+                place.mkdir(parents=True)
+                file = recent[1 - age] if age < 2 else packed
+                os.link(file, place / file.name)
+    for file in recent:
+        refresh_hour(str(file.parent))  # as a node does every five minutes
+    last_hour = "time > now() - INTERVAL 1 HOUR"
+    for sql in (
+        "SELECT 1",
+        f"SELECT camera, sum(len(line.crossed)) FROM people WHERE {last_hour} GROUP BY ALL",
+        f"SELECT DISTINCT camera FROM detections WHERE label = 'person' AND {last_hour}",
+        "SELECT count(*) FROM people WHERE time BETWEEN now() - INTERVAL 100 DAY "
+        "AND now() - INTERVAL 100 DAY + INTERVAL 1 HOUR",
+    ):
+        seconds: dict[str, list[float]] = {}
+        for _ in range(7):
+            for name in ("day", "year"):
+                command = ["-m", "edgesdk", "query", sql, "--history", str(folder / name)]
+                began = time.monotonic()
+                subprocess.run([sys.executable, *command], capture_output=True, check=True, cwd="/")
+                seconds.setdefault(f"command, {name}", []).append(time.monotonic() - began)
+                began = time.monotonic()
+                ask(folder / name, sql)
+                seconds.setdefault(f"node, {name}", []).append(time.monotonic() - began)
+        medians = (f"{name} {np.median(one):.2f} s" for name, one in sorted(seconds.items()))
+        print(f"{sql}\n  {'; '.join(medians)} (target: below 1)")
 
 
 def spread(folder: Path, nodes: int = 16) -> None:
@@ -359,9 +403,11 @@ def helping(folder: Path, turns: int = 12, seconds: float = 10) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--only", choices=("recording", "kills", "week", "spread", "helping"))
+    parser.add_argument(
+        "--only", choices=("recording", "kills", "week", "year", "spread", "helping")
+    )
     only = parser.parse_args().only
-    for part in (recording, kills, week, spread, helping):
+    for part in (recording, kills, week, year, spread, helping):
         if only in (None, part.__name__):
             with tempfile.TemporaryDirectory(prefix="edgesdk-") as folder:
                 part(Path(folder))

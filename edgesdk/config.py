@@ -173,9 +173,17 @@ class ResultsConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         out: Append every record to this JSON Lines file, as ``run --out`` does.
+        max_size: Rotate the file before it exceeds this size, such as ``"100MB"``. Default: never.
+        max_age: Rotate the file once its first record is this old, such as ``"1d"``. Default:
+            never.
+        backups: Number of rotated files to retain; older ones are deleted with their images.
+            Default: all.
     """
 
     out: Annotated[str, _text("a file's path")] | None = None
+    max_size: Annotated[str, _text(SIZE_FORM, 100)] | None = None
+    max_age: Duration | None = None
+    backups: Annotated[int, _whole(0, 10**6, "a whole number of files, 0 or more")] | None = None
 
 
 class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,7 +17,7 @@ from edgesdk.toml.places import KeyPath
 from edgesdk.toml.structs import Mistakes, nearest
 
 if TYPE_CHECKING:
-    from edgesdk.config import Config, WebConfig
+    from edgesdk.config import Config, ResultsConfig, WebConfig
 
 _HOUR_NS = 3600 * 1_000_000_000
 
@@ -33,6 +33,9 @@ def config_warnings(config: Config) -> Iterator[str]:
         for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
             if getattr(app, key) is not None:
                 yield f'apps.{name}.{key} has no effect without isolation = "process"'
+    results = config.results
+    if results.backups is None and (results.max_size or results.max_age):
+        yield "results.backups is not set, so rotated files are never deleted"
     periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
     if config.history is not None:
         periods["history.results"] = config.history.results
@@ -59,6 +62,7 @@ def check_config(config: Config, mistakes: Mistakes) -> None:
             except UsageError:
                 mistakes.add_value(path, address, MEMBER_LISTEN_FORM)
     _check_web(config.web, mistakes)
+    _check_results(config.results, mistakes)
     if config.history is not None:
         try:
             parse_space(config.history.free)
@@ -96,6 +100,23 @@ def _check_web(web: WebConfig, mistakes: Mistakes) -> None:
     if web.behind and web.certificate:
         words = "web.certificate is not used with web.behind: give the certificate to the proxy"
         mistakes.add(("web", "certificate"), words)
+
+
+def _check_results(results: ResultsConfig, mistakes: Mistakes) -> None:
+    try:
+        is_valid = results.max_size is None or parse_size(results.max_size) > 0
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        mistakes.add_value(("results", "max_size"), results.max_size, f"{SIZE_FORM}, above zero")
+    for key in ("max_size", "max_age", "backups") if results.out is None else ():
+        if getattr(results, key) is not None:
+            mistakes.add(
+                ("results", key), f"results.{key} needs results.out: add that, or remove it"
+            )
+    if results.backups is not None and not (results.max_size or results.max_age):
+        remedy = "add one of them, or remove it"
+        mistakes.add(("results", "backups"), f"results.backups needs max_size or max_age: {remedy}")
 
 
 def _wrong_source(uri: str) -> str:

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 from contextlib import suppress
 from pathlib import Path
+
+
+def is_disk_full(error: OSError) -> bool:
+    """Returns whether *error* is due to a lack of space or quota."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def write_atomically(

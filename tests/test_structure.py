@@ -16,10 +16,11 @@ ROOT = Path(__file__).parents[1]
 # What each part may import of edgesdk.
 BASE = {"errors", "values", "redaction", "records", "core"}
 BASE |= {"durations", "files", "spreadsheet", "toml"}  # these know of nothing
-BASE |= {"deprecated", "private_keys", "stores", "verbs"}
+BASE |= {"child", "deprecated", "private_keys", "stores", "verbs"}
 SURFACES = {"cli", "schemas", "__init__", "__main__"}  # these may import all
 ALLOWED = {
     "deprecated": set(),
+    "child": {"errors"},
     "errors": {"deprecated"},
     "stores": {"errors", "files"},
     "values": set(),

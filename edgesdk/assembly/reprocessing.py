@@ -20,11 +20,15 @@ def enlist_peers(
 ) -> list[Helpers]:
     """Asks the local node's peers to process part of the recordings, starting from the end. This
     requires a single application whose file the peers also have.
+
+    The running node decides which peers may have a camera's video, again before each segment.
     """
     from edgesdk.history.location import read_note
     from edgesdk.history.past_history import PastHistory
 
-    note = None if config is None else read_note(config)
+    if config is None:
+        return []
+    note = read_note(config)
     history, plan = node.inference.history, node.plan
     if note is None or not note.bundle or len(apps) != 1 or not isinstance(apps[0], str):
         return []
@@ -35,16 +39,25 @@ def enlist_peers(
     from edgesdk.cluster.discovery import parse_address
     from edgesdk.cluster.pki import Credentials
     from edgesdk.cluster.transport import request
-    from edgesdk.errors import EdgeError
+    from edgesdk.errors import EdgeError, UsageError
     from edgesdk.history.helpers import Helpers
 
     try:
         credentials = Credentials.load(note.bundle)
         host, port = parse_address(note.listen)
         own = ("127.0.0.1" if ip_address(host).is_unspecified else host), port
-        members = request(credentials, own, "history.members", timeout=2)
     except EdgeError:
-        return []  # the local node is not running
+        return []
+
+    def recipients(camera: str) -> list[Any]:
+        folder, name = str(history.folder(camera).absolute()), credentials.node_id
+        try:
+            return list(
+                request(credentials, own, "history.recipients", folder, timeout=2, expected=name)
+            )
+        except EdgeError:
+            return []  # the node is not running, so the setting is unknown
+
     found = []
     for camera in history.rows:
         operators = [one for one in plan.operators if one.camera == camera]
@@ -52,11 +65,15 @@ def enlist_peers(
             one.custom is not None and any(plan.operators[i].gives == "frames" for i in one.inputs)
             for one in operators
         )
-        if camera not in note.shared or own_pixels or not members:
+        # The node may not have reloaded the file yet.
+        stays = camera in config.cameras and config.cameras[camera].frames == "node"
+        if own_pixels or stays or not (members := recipients(camera)):
             continue
 
-        def ask(member: Any, body: Any) -> Any:
+        def ask(member: Any, body: Any, camera: str = camera) -> Any:
             node_id, *address = member
+            if node_id not in (name for name, *_ in recipients(camera)):
+                raise UsageError(f"{node_id} may no longer have the video of {camera}")
             where = str(address[0]), int(address[1])
             return request(
                 credentials, where, "history.fill", body, timeout=_HELP_S, expected=node_id

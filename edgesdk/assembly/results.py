@@ -37,13 +37,13 @@ class ResultBuffer(Sink):
             if entry is None and ended() and (entry := self._take()) is None:
                 return
             if entry is None:
-                self._outbox.wait(_POLL_S)
+                self.outbox.wait(_POLL_S)
             else:
                 yield msgspec.json.decode(entry.payload)
 
     def _take(self) -> OutboxEntry | None:
         with self._reading:
-            if not self._warned and (discarded := self._outbox.counts().discarded):
+            if not self._warned and (discarded := self.outbox.counts().discarded):
                 self._warned = True
                 log.warning(
                     "results() is behind, and the %d oldest records were discarded; read faster, "
@@ -51,8 +51,8 @@ class ResultBuffer(Sink):
                     discarded,
                 )
             # A full outbox may discard the entry meanwhile; it has then been counted as lost.
-            while entries := self._outbox.peek(1, 0):
-                if self._outbox.remove([entries[0].sequence]):
+            while entries := self.outbox.peek(1, 0):
+                if self.outbox.remove([entries[0].sequence]):
                     return entries[0]
         return None
 

@@ -302,6 +302,9 @@ class OffloadClient:
         if peer is None:
             self._fail(asked, action, "unreachable", own_fault=False)
             return
+        if not all(_may_leave(request, peer.site) for request in asked.requests):
+            self._fail(asked, action, "private", own_fault=True)  # a reload came in between
+            return
         try:
             header, parts = group_codec(first.model).encode(
                 group, self._detach(asked), first.options, exact=asked.exact
@@ -380,6 +383,12 @@ def _unpack(asked: _OutgoingGroup, reply: Reply) -> list[Outcome]:
     if asked.exact and made and execution_key(made) != asked.group.variant:
         raise WireError("the result came from a different variant or runtime than requested")
     return outcomes
+
+
+def _may_leave(request: Request, site: str) -> bool:
+    terms = request.terms
+    assert terms is not None
+    return terms.privacy is None or terms.privacy.allows(terms.camera, site, in_flight=True)
 
 
 def _stream_of(request: Request) -> tuple[str, str]:

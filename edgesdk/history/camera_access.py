@@ -54,27 +54,42 @@ class CameraAccess:
         """Returns why *caller* may not have images or video from *folder*; empty if it may."""
         if caller is None:
             return ""
-        camera, cluster = self._camera(folder), self._node and self._node.config.cluster
+        camera, node = self._camera(folder), self._node
         remedy = f"Open the web UI of {self.node} to see them"
-        if camera is None or not cluster:  # its setting is unknown
+        if camera is None or node is None or not node.config.cluster:
             return (
                 f"{folder} is not a camera of {self.node} now, so its frames stay there. {remedy}"
             )
         # The site is the one in the caller's handshake, as for offloading.
-        is_near = self._sites().get(caller) == cluster.site
-        if camera.frames == "cluster" or (camera.frames == "site" and is_near):
+        if node.privacy.allows(self._camera_name(folder), self._sites().get(caller)):
             return ""
         rule = f'stay on their {camera.frames} (frames = "{camera.frames}")'
         return f"The frames of {camera.title or folder} {rule}. {remedy}"
+
+    def recipients(self, folder: Path) -> list[tuple[str, str, int]]:
+        """Returns name, host and port of the peers that may have the video in a camera's *folder*;
+        none unless it is in this node's history."""
+        with suppress(OSError):
+            if self.owns(folder.name) and folder.samefile(self._root / folder.name):
+                peers = self._member.peers()
+                allowed = (peer for peer in peers if not self.refusal(folder.name, peer.node_id))
+                return [(peer.node_id, *peer.address) for peer in allowed]
+        return []
 
     def _sites(self) -> dict[str, str]:
         return {peer.node_id: peer.site for peer in getattr(self._member, "peers", list)()}
 
     def _camera(self, folder: str) -> CameraConfig | None:
+        return (
+            None if self._node is None else self._node.spec.cameras.get(self._camera_name(folder))
+        )
+
+    def _camera_name(self, folder: str) -> str:
+        """Returns the camera that is recorded in *folder*; empty if that is another node's."""
         mark = self._mark(folder)
-        if self._node is None or (mark and not mark.belongs_to(self._owner, folder)):
-            return None
-        return self._node.spec.cameras.get(mark.camera if mark else folder)
+        if mark is None:
+            return folder
+        return mark.camera if mark.belongs_to(self._owner, folder) else ""
 
     def _mark(self, folder: str) -> FolderMark | None:
         with suppress(HistoryError, OSError):

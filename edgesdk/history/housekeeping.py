@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import shutil
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
@@ -29,6 +31,10 @@ deletions = logging.getLogger("edgesdk.history.deletions")
 deletions.setLevel(logging.INFO)
 
 _CLOCK_FILE = "history-clock.json"
+# Room for a starting node's ledger, outboxes and other state.
+_START_BYTES = 8 << 20
+# A video that has not grown for this long is no longer written.
+_CLOSED_S = 60.0
 
 
 def _disk_space(folder: Path) -> tuple[int, int]:
@@ -85,27 +91,47 @@ class Housekeeper:
             return any(self._is_full(self._folders.root / name) for name in self._marks)
         return False
 
+    def make_room_to_start(self) -> None:
+        """Applies the rule ``free``, and no other, until a node that is starting can write its
+        state. Nothing is being recorded yet, so the newest video may go too."""
+
+        def is_full(folder: Path) -> bool:
+            return self._disk_space(folder)[0] < _START_BYTES and self._is_full(folder)
+
+        with self._reporting():
+            root = self._folders.root
+            folders = [root, *(root / name for name in self._folders.settings.keep_ns)]
+            if any(folder.exists() and is_full(folder) for folder in folders):
+                hours = sorted(self._own_hours(), key=lambda hour: hour.begins_ns)
+                plan = plan_retention(hours, self._marks, self._folders.owner, self._clock)
+                ended = [hour for hour in hours if hour not in plan.unfinished]
+                self._make_room(plan._replace(finished=ended), is_full, closed_s=-math.inf)
+
     def sweep(self) -> list[Hour]:
         """Deletes what has expired, then the oldest video while a disk is full. Returns the hours
         that this node owns."""
         hours: list[Hour] = []
         with self._reporting():
-            self._archive.check_version()
-            for camera in self._folders.settings.keep_ns:
-                with self._reporting():
-                    self._folders.refresh(camera)
-            self._marks = self._own_marks()
-            hours = [hour for name in self._marks for hour in self._archive.hours(name)]
-            hours = [hour for hour in hours if not hour.is_linked]
+            hours = self._own_hours()
             plan = plan_retention(hours, self._marks, self._folders.owner, self._clock)
             done, self._done = self._done, {}
             for expiry in plan.expired:
                 with self._reporting():
                     self._expire(expiry, done)
             if self.is_full():
-                self._make_room(plan)
+                self._make_room(plan, self._is_full, _CLOSED_S)
             self._remove_unused()
         return hours
+
+    def _own_hours(self) -> list[Hour]:
+        """Updates and reads the marks, and returns the hours that this node may delete from."""
+        self._archive.check_version()
+        for camera in self._folders.settings.keep_ns:
+            with self._reporting():
+                self._folders.refresh(camera)
+        self._marks = self._own_marks()
+        hours = (hour for name in self._marks for hour in self._archive.hours(name))
+        return [hour for hour in hours if not hour.is_linked]
 
     def _own_marks(self) -> dict[str, FolderMark]:
         """Returns the marks of this node's folders by name, and reports all other folders."""
@@ -154,32 +180,39 @@ class Housekeeper:
         remove_if_empty(hour.folder)
         return bool(files)
 
-    def _make_room(self, plan: RetentionPlan) -> None:
+    def _make_room(
+        self, plan: RetentionPlan, is_full: Callable[[Path], bool], closed_s: float
+    ) -> None:
         rule = f"free = {self._folders.settings.free}"
         for hour in plan.finished:
             with self._reporting():
-                if self._is_full(hour.folder):
+                if is_full(hour.folder):
                     self._delete(hour, rule, results=False, level=logging.WARNING)
-        for begins_ns, ends_ns, camera, file in sorted(self._closed_videos(plan.unfinished)):
+        videos = sorted(self._closed_videos(plan.unfinished, closed_s))
+        for begins_ns, ends_ns, camera, file in videos:
             with self._reporting():
-                if self._is_full(file.parent):
+                if is_full(file.parent):
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
-        if self.is_full():
+        if any(is_full(self._folders.root / name) for name in self._marks):
             self._tell(
                 f"free disk space is below {rule}, and this node has no older video to delete"
             )
 
-    def _closed_videos(self, hours: Sequence[Hour]) -> Iterator[tuple[int, int, str, Path]]:
-        """Yields begin, end, camera and file of each video but the last of each hour, which may
-        still be written."""
+    def _closed_videos(
+        self, hours: Sequence[Hour], closed_s: float
+    ) -> Iterator[tuple[int, int, str, Path]]:
+        """Yields begin, end, camera and file of each video that is no longer written. The last of
+        an hour is, unless it has not changed for *closed_s* seconds."""
         for hour in hours:
-            videos = []
             with self._reporting():
-                videos = hour_files(hour.folder).videos
-            times = [hour.begins_ns + (video_ms(file.name) or 0) * 1_000_000 for file in videos]
-            for file, (begins_ns, ends_ns) in zip(videos, pairwise(times), strict=False):
-                yield begins_ns, ends_ns, hour.camera, file
+                with locked_folder(hour.folder):
+                    videos = hour_files(hour.folder).videos
+                times = [hour.begins_ns + (video_ms(one.name) or 0) * 1_000_000 for one in videos]
+                if videos and time.time() - (changed := videos[-1].stat().st_mtime) > closed_s:
+                    times.append(max(times[-1], round(changed * SECOND)))
+                for file, (begins_ns, ends_ns) in zip(videos, pairwise(times), strict=False):
+                    yield begins_ns, ends_ns, hour.camera, file
 
     def _is_full(self, folder: Path) -> bool:
         free, total = self._disk_space(folder)

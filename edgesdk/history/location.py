@@ -19,15 +19,14 @@ _NOTE = "history.json"
 class HistoryNote(msgspec.Struct):
     """Records the history's location and applications, for later commands on this machine.
 
-    *bundle* and *listen* come from the node's [cluster]. Peers may access the recordings of the
-    cameras in *shared*. *owner* is the id that marks the node's folders.
+    *bundle* and *listen* come from the node's [cluster]. *owner* is the id that marks the node's
+    folders.
     """
 
     path: str
     apps: list[str]
     bundle: str = ""
     listen: str = ""
-    shared: list[str] = []
     owner: str = ""
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,12 +18,20 @@ import msgspec
 from edgesdk.config import ApplicationConfig, CameraConfig, Config
 from edgesdk.durations import DiskSpace, parse_space
 from edgesdk.errors import ConfigError, HistoryError
+from edgesdk.files import is_disk_full
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.archive import HOUR_NS, Archive, Hour
 from edgesdk.history.blank_history import BlankHistory
 from edgesdk.history.housekeeping import Housekeeper
 from edgesdk.history.location import HistoryNote, leave_note
-from edgesdk.history.ownership import HISTORY_VERSION, CameraFolders, RetentionSettings, owner_id
+from edgesdk.history.ownership import (
+    HISTORY_VERSION,
+    CameraFolders,
+    RetentionSettings,
+    new_owner_id,
+    owner_id,
+    read_owner_id,
+)
 from edgesdk.history.packer import BackgroundPacker
 from edgesdk.history.result_worker import CacheRefresher
 from edgesdk.history.results import HistorySink
@@ -72,7 +79,11 @@ class LiveHistory(BlankHistory):
         state = state_directory(self._config.node)
         space = free if isinstance(free, DiskSpace) else DiskSpace(share=free)
         settings = RetentionSettings(dict(keep_ns), results_ns, space)
-        self._folders = CameraFolders(root, owner_id(state), node_name(self._config.node), settings)
+        owner = read_owner_id(state) or new_owner_id()
+        self._folders = CameraFolders(root, owner, node_name(self._config.node), settings)
+        self._store_owner()
+        self._has_note = True
+        self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
         self.sink = HistorySink(root, self._folders.folder)
         self._writer = ValueWriter(self._folders.folder)
@@ -87,9 +98,37 @@ class LiveHistory(BlankHistory):
         self._thread = threading.Thread(target=self._tend, name="retention", daemon=True)
 
     def open(self) -> None:
-        """Creates and marks the folder. Raises HistoryError where it has a newer format, and
-        OSError."""
-        self._ask_disk(self._mark_root)
+        """Creates and marks the folder, makes room if its disk is full, and notes it for
+        :func:`~edgesdk.history.location.history_root`. Raises HistoryError where it has a newer
+        format, and OSError."""
+        if self._ask_disk(self._mark_root):
+            self._ask_disk(self._make_room)
+        self._has_note = self._config.history is None
+        self._store_state()
+
+    def _store_owner(self) -> None:
+        folders = self._folders
+        folders.is_owner_stored = False
+        with _unless_full():
+            folders.owner = owner_id(state_directory(self._config.node), folders.owner)
+            folders.is_owner_stored = True
+
+    def _store_state(self) -> None:
+        """Writes what a full disk has prevented so far. Raises OSError for other faults."""
+        if not self._folders.is_owner_stored:
+            self._store_owner()
+        if not self._has_note:
+            with _unless_full():
+                leave_note(self._config, _note_of(self._config, self._folders.owner))
+                self._has_note = True
+
+    def _make_room(self) -> None:
+        with self._tending:
+            self._observe_clock()
+            self._housekeeper.make_room_to_start()
+
+    def _observe_clock(self) -> None:
+        self._housekeeper.observe_clock(time.time_ns(), time.clock_gettime_ns(time.CLOCK_BOOTTIME))
 
     def prepare(self, config: Config, cameras: Iterable[str]) -> Mapping[str, str]:
         """Claims the folders that *config* records to, and looks up the last incarnations of
@@ -198,12 +237,9 @@ class LiveHistory(BlankHistory):
         return not self._is_stuck
 
     def _mark_root(self) -> None:
-        self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
-        try:
+        with _unless_full():
+            self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
             mark_folder(self.root, HISTORY_VERSION, HistoryError)
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # retention will free space
-                raise
 
     def _look_up(self, camera: str, recorded: bool) -> None:
         archive = Archive(self.root)
@@ -215,13 +251,15 @@ class LiveHistory(BlankHistory):
     def _tend(self) -> None:
         """Checks the free space often, and the age of recordings seldom: there are many hours."""
         sweep_at = 0.0
+        with self._tending:  # a slow disk may still be making room for the start
+            pass
         while not self._closed:
             if self._changed.is_set():
                 self._changed.clear()
                 sweep_at = 0.0
-            self._housekeeper.observe_clock(
-                time.time_ns(), time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-            )
+            self._observe_clock()
+            with suppress(OSError):
+                self._store_state()
             if self._clock() >= sweep_at or self._housekeeper.is_full():
                 sweep_at = self._clock() + _SWEEP_SECONDS
                 try:
@@ -265,6 +303,16 @@ class LiveHistory(BlankHistory):
         return subprocess.Popen([sys.executable, "-c", _IDLE_WORK, *words])
 
 
+@contextmanager
+def _unless_full() -> Iterator[None]:
+    """Ignores a full disk, which must not prevent the start: only a running node frees it."""
+    try:
+        yield
+    except OSError as error:
+        if not is_disk_full(error):
+            raise
+
+
 def retention_settings(config: Config) -> RetentionSettings:
     """Returns the periods and the ``free`` rule of *config*, which has a ``[history]`` table."""
     assert config.history is not None
@@ -273,7 +321,7 @@ def retention_settings(config: Config) -> RetentionSettings:
     return RetentionSettings(keep_ns, results and int(results), parse_space(config.history.free))
 
 
-def _note_of(config: Config) -> HistoryNote:
+def _note_of(config: Config, owner: str) -> HistoryNote:
     assert config.history is not None
     cluster = config.cluster
     return HistoryNote(
@@ -281,16 +329,14 @@ def _note_of(config: Config) -> HistoryNote:
         [app.app for app in config.apps.values()],
         "" if cluster is None else str(Path(cluster.bundle).absolute()),
         "" if cluster is None else cluster.listen,
-        [name for name, camera in config.cameras.items() if camera.frames == "cluster"],
-        owner_id(state_directory(config.node)),
+        owner,
     )
 
 
 def open_history(config: Config) -> LiveHistory | None:
     """Returns the history of a node with *config*; None without a ``[history]`` table.
 
-    Notes the folder for :func:`history_root`. Raises ConfigError where it cannot be written, or has
-    a newer format."""
+    Raises ConfigError where it cannot be written, or has a newer format."""
     if config.history is None:
         return None
     try:
@@ -298,7 +344,6 @@ def open_history(config: Config) -> LiveHistory | None:
             history = LiveHistory(Path(config.history.path), *retention_settings(config), config)
             undo.callback(history.close)
             history.open()
-            leave_note(config, _note_of(config))
             undo.pop_all()
     except HistoryError as error:
         raise ConfigError(f"history.path: {error}") from None

@@ -12,8 +12,7 @@ from typing import BinaryIO, NamedTuple
 from edgesdk.capture.recording_files import hour_folder
 from edgesdk.history.archive import HOUR_NS, SECOND
 from edgesdk.history.event_cache import result_files
-from edgesdk.history.result_columns import ResultLine, decode_lines
-from edgesdk.history.result_worker import read_packed
+from edgesdk.history.result_columns import ResultLine, decode_lines, read_packed
 
 HOLD_MS = 2000
 """How long a frame's boxes stay visible if no later frame was analysed."""

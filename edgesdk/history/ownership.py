@@ -82,13 +82,17 @@ def read_owner_id(state: Path) -> str:
         return ""
 
 
-def owner_id(state: Path) -> str:
-    """Returns the id that marks this node's folders, and creates it the first time. Raises
-    OSError."""
+def new_owner_id() -> str:
+    return secrets.token_hex(16)
+
+
+def owner_id(state: Path, proposed: str = "") -> str:
+    """Returns the id that marks this node's folders. The first time, it stores the *proposed* one,
+    or a new one. Raises OSError."""
     if not read_owner_id(state):
         file = state / _ID_FILE
         with suppress(FileExistsError):  # another process was first
-            new = f"{secrets.token_hex(16)}\n".encode()
+            new = f"{proposed or new_owner_id()}\n".encode()
             write_atomically(file, new, durable=True, replace=file.exists())
     return read_owner_id(state)
 
@@ -117,11 +121,12 @@ class CameraFolders:
     A camera's folder has the camera's name. Where that belongs to another node it is
     ``CAMERA.ID``, so that two nodes never share one. Thread-safe; all methods but :meth:`known`
     wait for the disk, and raise OSError where it cannot be read. ``settings`` may be replaced at
-    any time.
+    any time. No mark is written unless ``is_owner_stored``: the next process would have another id.
     """
 
     def __init__(self, root: Path, owner: str, node: str, settings: RetentionSettings) -> None:
         self.root, self.owner, self.settings = root, owner, settings
+        self.is_owner_stored = True
         self._node = node
         self._lock = threading.RLock()
         self._folders: dict[str, Path] = {}
@@ -194,6 +199,9 @@ class CameraFolders:
         if before and before.keep_ns and mark.keep_ns and before.keep_ns != mark.keep_ns:
             periods = format_period(before.keep_ns), format_period(mark.keep_ns)
             log.warning("camera %s: retention changes from %s to %s", camera, *periods)
+        if not self.is_owner_stored:
+            self._unsaved[folder] = mark
+            return None
         try:
             if mark != saved:
                 folder.mkdir(parents=True, exist_ok=True, mode=0o700)

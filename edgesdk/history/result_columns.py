@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 import numpy as np
 
+from edgesdk.child import Child, ChildFailure, ChildTimeout
 from edgesdk.errors import HistoryError
 from edgesdk.history.column_types import BUILT_IN, JSON, ColumnType, ListType, StructType, sql_name
 from edgesdk.history.event_summary import Box, Column, Mention, ResultColumns, Sightings
 from edgesdk.history.result_sql import column_names, connect, parquet_source, read_metadata
 
+T = TypeVar("T")
+
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
+_TIMEOUT_S = 60.0
 _HEAD = ("incarnation", "sequence", "width", "height")
 
 
@@ -257,7 +261,26 @@ def _may_hold_events(column: ColumnType) -> bool:
     return has_fields and not _includes(column, BUILT_IN["classification"])
 
 
-def read_period(request: bytes) -> bytes:
-    """Returns, as JSON, the results of the packed files and the period in *request*."""
+def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
+    """Returns the results of a short period in each packed file, which a subprocess reads. Raises
+    HistoryError."""
+    if not files:
+        return []
+    request = list(map(str, files)), start_ns, end_ns
+    return ask_reader(f"{__name__}:_read_period", request, list[list[ResultLine]])
+
+
+def _read_period(request: bytes) -> bytes:
     files, *span = msgspec.json.decode(request, type=tuple[list[str], int, int])
     return msgspec.json.encode([list(PackedResults(Path(file)).results(*span)) for file in files])
+
+
+def ask_reader(function: str, request: object, reply_type: type[T]) -> T:
+    """Calls *function* in a :class:`~edgesdk.child.Child`, with JSON. Raises HistoryError."""
+    try:
+        reply = Child(function).call(msgspec.json.encode(request), _TIMEOUT_S)
+    except ChildTimeout:
+        raise HistoryError("reading the stored results timed out after a minute") from None
+    except (ChildFailure, OSError) as error:
+        raise HistoryError(f"the stored results were not read: {error}") from None
+    return msgspec.json.decode(reply, type=reply_type)

@@ -8,12 +8,9 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
-from typing import Any
 
 import msgspec
 
-from edgesdk.child import Child, ChildFailure, ChildTimeout
 from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.history.event_cache import (
     CachedEvents,
@@ -26,9 +23,8 @@ from edgesdk.history.event_cache import (
     updated,
 )
 from edgesdk.history.line_types import line_types
-from edgesdk.history.result_columns import ResultLine
+from edgesdk.history.result_columns import ask_reader
 
-_TIMEOUT_SECONDS = 60.0
 # Fewer new results than this are read when they are requested.
 _BEHIND_BYTES = 256 << 10
 # `-m` would put the working directory first in the path.
@@ -48,20 +44,9 @@ class _Refresh(msgspec.Struct, tag=True):
 def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
     """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
     first. Raises HistoryError."""
-    found: list[CachedEvents] = _ask(
+    found: list[CachedEvents] = ask_reader(
         f"{__name__}:_summarise", _Summarise(list(files), seconds), list[CachedEvents]
     )
-    return found
-
-
-def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
-    """Returns the results of a short period in each packed file. Raises HistoryError."""
-    if not files:
-        return []
-    # Playback waits for this, and that module starts much faster.
-    request = list(map(str, files)), start_ns, end_ns
-    function = "edgesdk.history.result_columns:read_period"
-    found: list[list[ResultLine]] = _ask(function, request, list[list[ResultLine]])
     return found
 
 
@@ -143,13 +128,3 @@ def main() -> None:
         if os.getppid() != request.parent:
             return
         refresh_hour(folder)
-
-
-def _ask(function: str, request: Any, answer: Any) -> Any:
-    try:
-        reply = Child(function).call(msgspec.json.encode(request), _TIMEOUT_SECONDS)
-    except ChildTimeout:
-        raise HistoryError("reading the stored results timed out after a minute") from None
-    except (ChildFailure, OSError) as error:
-        raise HistoryError(f"the stored results were not read: {error}") from None
-    return msgspec.json.decode(reply, type=answer)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from edgesdk.capture.recording_files import hour_folder, locked_folder
 from edgesdk.errors import HistoryError, SinkError
 from edgesdk.records import ResultRecord, encode, map_pictures
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
-from edgesdk.sinks.jsonl import LineFile
+from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 
 
@@ -22,7 +22,17 @@ class HistorySink(Sink):
     in which its frame was captured. *folder_of* returns a camera's folder, and may wait."""
 
     def __init__(self, root: Path, folder_of: Callable[[str], Path]) -> None:
-        super().__init__("history", _HourFiles(root, folder_of), Outbox(OutboxLimits()))
+        self._files, self._folder_of = _HourFiles(root, folder_of), folder_of
+        super().__init__("history", self._files, Outbox(OutboxLimits()))
+        self.is_durable = True
+
+    def stored(self, records: Sequence[ResultRecord]) -> dict[str, bytes]:
+        lines: list[bytes] = []
+        for route in set(map(self._files.route, records)):
+            camera, _, name = route.partition("/")
+            with suppress(OSError, HistoryError):
+                lines += last_lines(self._folder_of(camera) / name)
+        return lines_by_id(lines)
 
 
 class _HourFiles(RecordWriter):
@@ -64,7 +74,8 @@ class _HourFiles(RecordWriter):
         try:
             path = self._folder_of(camera) / name
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            with locked_folder(path.parent), closing(LineFile(path, sync=False)) as file:
+            file = LineFile(path, sync=False, is_own=True)
+            with locked_folder(path.parent), closing(file):
                 return file.deliver(lines).done
         except (OSError, HistoryError, SinkError) as error:
             raise WriterUnavailable(f"cannot write {route}: {error}") from None

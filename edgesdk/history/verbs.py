@@ -62,7 +62,16 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
             local = page()
         return local.answer_peer(*request)
 
+    def recipients(request: tuple[str, Any]) -> Any:
+        """Answers a command on this node's machine, which has the node's own certificate."""
+        from edgesdk.history.camera_access import CameraAccess
+
+        (caller, folder), access = request, CameraAccess(Path(root or ""), node())
+        is_valid = root is not None and caller == access.node and isinstance(folder, str)
+        return access.recipients(Path(folder)) if is_valid and "\0" not in folder else []
+
     return {
+        "history.recipients": Verb(recipients, for_nodes=True, with_caller=True),
         "history.view": Verb(view, for_nodes=True, most_bytes=_VIEW_BYTES, with_caller=True),
         "history.fill": Verb(fill, for_nodes=True, most_bytes=_FILL_BYTES),
         "history.query": Verb(query),

@@ -29,7 +29,7 @@ from edgesdk.runtime.inference_service import ClusterMember
 from edgesdk.runtime.lease import ManagerLease
 from edgesdk.runtime.model_manager import Progress, no_progress
 from edgesdk.runtime.node import Node
-from edgesdk.runtime.node_spec import Changes, state_directory
+from edgesdk.runtime.node_spec import Changes, state_directory, with_sources
 from edgesdk.runtime.operator_state import (
     WAIT_NS,
     StateBundle,
@@ -280,7 +280,7 @@ class Agent:
         self._programs = ProgramStore(self._state / UPLOADED_FOLDER, self._assigned_programs)
         self._assigned = NodeAssignment()
         self._deployed: Mapping[str, DeployedApplication] = {}
-        self._cameras = {name: CameraConfig(uri=uri) for name, uri in (cameras or {}).items()}
+        self._cameras = dict(cameras or {})
         self._states: States = {}
         self.on_reloaded: Callable[[], object] = lambda: None
         self.lease = ManagerLease()
@@ -437,7 +437,7 @@ class Agent:
         return self._with_cameras(self._own)
 
     def _with_cameras(self, config: Config) -> Config:
-        return msgspec.structs.replace(config, cameras={**config.cameras, **self._cameras})
+        return msgspec.structs.replace(config, cameras=with_sources(config, self._cameras))
 
     def _assigned_programs(self) -> set[str]:
         return {version_of_address(app.app) for app in self._assigned.apps.values()}

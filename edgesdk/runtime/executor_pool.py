@@ -17,6 +17,7 @@ from edgesdk.runtime.model_session import KnownModel, LoadedModel
 from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline_stages import Stage, StageGraph
+from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.request import MAX_GROUP, LocalQueue, Outcome, Request, Runnable, Terms
 
 if TYPE_CHECKING:
@@ -40,11 +41,12 @@ class ExecutorPool:
         report: Callable[[Sequence[Outcome]], None],
         *,
         operator_registry: OperatorRegistry | None = None,
+        privacy: CameraPrivacy | None = None,
     ) -> None:
         self.executors: Mapping[str, Executor] = {}
         """By device name. One executor serves all devices; it is created with the first model."""
         self._operator_registry = operator_registry
-        self._report = report
+        self._report, self._privacy = report, privacy
         self._lock = threading.Lock()
         self._started = False
         self._apps: dict[str, tuple[int, float]] = {}  # number and weight
@@ -143,7 +145,7 @@ class ExecutorPool:
         try:
             for stage in graph.inferences:
                 model = models[stage.planned.card_digest or ""]
-                terms = _terms(plan, stage, camera.frames)
+                terms = _terms(plan, stage, camera.frames, self._privacy)
                 if isinstance(model, LoadedModel):
                     self.add_model(model)
                 queue = _queue(plan, stage, terms.app, camera.queue, lossless)
@@ -170,7 +172,7 @@ class ExecutorPool:
         for stage in graph.stages.values() if registry is not None else ():
             operator = registry and registry.find(stage.planned.id)
             if operator is not None:
-                terms = _terms(plan, stage, camera.frames)
+                terms = _terms(plan, stage, camera.frames, self._privacy)
                 ports[stage.index] = Port(NO_STREAM, 1, operator, terms=terms, exact=terms.exact)
         return ports
 
@@ -226,7 +228,7 @@ def _weight(plan: ExecutionPlan, app: str) -> float:
     return max(0.001, 1000 * plan.applications[app].weight / heaviest)
 
 
-def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach) -> Terms:
+def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach, privacy: CameraPrivacy | None) -> Terms:
     """Returns the terms of *stage*. A merged operator is charged to the application with the
     largest weight."""
     apps = {name: plan.applications[name] for name in sorted(stage.planned.applications)}
@@ -239,4 +241,5 @@ def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach) -> Terms:
         operator=stage.planned.id,
         reach="node" if stage.on_backbone or stage.planned.is_private else reach,
         exact=any(app.exact for app in apps.values()),
+        privacy=privacy,
     )

@@ -17,6 +17,7 @@ from edgesdk.graph.plan import PlannedOperator
 from edgesdk.identity.directory import SECOND, CameraIdentities, IdentityDirectory, Person
 from edgesdk.identity.travel import TravelTimes
 from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.stores import check_folder, mark_folder
 
 log = logging.getLogger(__name__)
@@ -29,23 +30,18 @@ class NodeIdentities:
     dispatcher.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, privacy: CameraPrivacy | None = None) -> None:
         self.directories: dict[str, IdentityDirectory] = {}
         self._files: dict[str, Path] = {}
-        self._private: set[str] = set()
+        self._privacy = privacy or CameraPrivacy()
         self._next_ns = 0
 
-    def connect(self, graph: StageGraph, state: Path | None, *, private: bool = False) -> None:
+    def connect(self, graph: StageGraph, state: Path | None) -> None:
         """Connects the re-identification operators of *graph* to their shared directory.
 
-        If *private*, this camera's sightings are not shared with peers. *state* is the folder for
-        travel times, which hold no personal data. It is None for recordings, which may be from
-        another site next time.
+        *state* is the folder for travel times, which hold no personal data. It is None for
+        recordings, which may be from another site next time.
         """
-        if private:
-            self._private.add(graph.camera)
-        else:
-            self._private.discard(graph.camera)
         for stage in graph.stages.values():
             if not isinstance(stage.step, Identify):
                 continue
@@ -80,7 +76,7 @@ class NodeIdentities:
         return [
             person
             for person in self.directories[key].departed(now_ns)
-            if self._private.isdisjoint(person.cameras)
+            if not any(map(self._privacy.is_restricted, person.cameras))
         ]
 
     def close(self) -> None:

@@ -26,6 +26,7 @@ from edgesdk.runtime.model_session import KnownModel, LoadedModel, ModelLoader
 from edgesdk.runtime.pipeline import FrameHistory, Port
 from edgesdk.runtime.pipeline_stages import Stage
 from edgesdk.runtime.preview import Previews
+from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.request import Execution, Outcome, Request
 from edgesdk.runtime.results import FrameResult, decoder_of, provenance
 from edgesdk.runtime.score_heads import ScoreHeads
@@ -102,10 +103,12 @@ class InferenceService:
         device: EmulatedDevice | None = None,
         history: FrameHistory | None = None,
         state: Path,
+        privacy: CameraPrivacy | None = None,
     ) -> None:
         self.name = name
         self.member = member
         self.history = history
+        self.privacy = privacy or CameraPrivacy()
         self.heads: ScoreHeads | None = ScoreHeads(state)
         self._settling = threading.Lock()
         self.inferences: dict[str, int] = {}
@@ -116,7 +119,9 @@ class InferenceService:
         self.call = self.operator_runner.call
         self.operator_registry = OperatorRegistry(self.operator_runner, self.report)
         self.executor_pool = ExecutorPool(
-            self.report, operator_registry=None if member is None else self.operator_registry
+            self.report,
+            operator_registry=None if member is None else self.operator_registry,
+            privacy=self.privacy,
         )
         self.model_manager = ModelManager(
             sessions, self.executor_pool, elsewhere=member is not None, device=device

@@ -3,13 +3,14 @@
 The unit is (application, camera, incarnation, sequence). A :class:`Channel` counts one application
 on one camera, and a :class:`Ledger` holds all channels of a node. The :class:`Journal` keeps open
 entries in a memory-mapped file, so that the next process finds them after a crash.
-:func:`read_tail` determines which of them had already reached the results file.
 """
 
 from __future__ import annotations
 
 import fcntl
 import json
+import logging
+import math
 import mmap
 import os
 import re
@@ -18,7 +19,8 @@ import threading
 import time
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from pathlib import Path
@@ -27,9 +29,10 @@ from typing import NamedTuple
 import msgspec
 
 from edgesdk.errors import SinkError
-from edgesdk.files import write_atomically
+from edgesdk.files import is_disk_full, write_atomically
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.records import FrameState, ResultRecord
+from edgesdk.sinks.jsonl import last_lines
 from edgesdk.stores import check_version
 
 _LOOKS = 1000
@@ -40,13 +43,15 @@ _HEADER = 4096
 _SLOT = 64
 _FIELDS = struct.Struct("<IIQQQII")  # channel + 1, incarnation, sequence, utc, mono, width, height
 _SLOTS = 8192
+_FILE_BYTES = _HEADER + _SLOTS * _SLOT
+_RETRY_S = 10.0
 _MAX_NAMES = 1 << 20
 _ANOTHER_FOLDER = (
     'give this process a separate state directory: state = "DIR" under [node] in its '
     "configuration, or edgesdk run --state DIR"
 )
-# Far larger than the records that can be in transit between the ledger and a file.
-_TAIL_BYTES = 16 << 20
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,48 +254,100 @@ class Journal:
     camera's last incarnation; the next run starts above it, so that no key is reused. Entries must
     be opened and closed on one thread.
 
+    *recover* gets ``unfinished`` before the file is cleared, so that a second crash loses nothing.
+    On a full disk, entries are kept in memory until :meth:`retry` succeeds.
+
     Raises SinkError if the files cannot be written, have a newer format, or are locked.
     """
 
-    def __init__(self, directory: Path, name: str) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        name: str,
+        recover: Callable[[Sequence[UnfinishedEntry]], None] = lambda entries: None,
+    ) -> None:
         self._channels: list[tuple[str, str]] = []
         self._lock = threading.Lock()  # guards the names file
         self._slots_path = directory / f"{name}.open"
         self._names_path = directory / f"{name}.names.json"
+        self._fd = -1
+        self._map = mmap.mmap(-1, _FILE_BYTES)
+        self._map[: len(_MAGIC)] = _MAGIC
+        self._is_mapped = self._has_names = self._has_own_names = False
+        self._retry_at = 0.0
+        self._free = list(range(_SLOTS - 1, -1, -1))
         try:
-            directory.mkdir(parents=True, exist_ok=True)
-            self._fd = os.open(self._slots_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise SinkError(f"{self._slots_path}: {error.strerror}; {_ANOTHER_FOLDER}") from None
-        try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            size = _HEADER + _SLOTS * _SLOT
-            before = os.pread(self._fd, size, 0)
-            if magic := _ANY_MAGIC.match(before):
-                check_version(self._slots_path, int(magic[1]), _FORMAT, SinkError)
-            # Reserve the space now, or a full disk would cause SIGBUS on a later store.
-            os.ftruncate(self._fd, 0)
-            os.posix_fallocate(self._fd, 0, size)
-            self._map = mmap.mmap(self._fd, size)
-        except SinkError:
-            os.close(self._fd)
+            before = self._open_file()
+            known = self._read_names()
+            self.incarnations = dict(known.incarnations)
+            self.unfinished = tuple(_unfinished(before, known.channels))
+            recover(self.unfinished)
+            self._map_file()
+            self._write_names()
+        except BaseException:
+            self.close()
             raise
+        if not (self._is_mapped and self._has_names):
+            log.warning(
+                "%s: the disk is full; until it has room, frames that a crash interrupts get no "
+                "record",
+                directory,
+            )
+
+    def retry(self) -> None:
+        """Writes what a full disk has prevented, at most every ten seconds. Never raises."""
+        if (self._is_mapped and self._has_names) or time.monotonic() < self._retry_at:
+            return
+        self._retry_at = time.monotonic() + _RETRY_S
+        with suppress(SinkError), self._lock:
+            if self._fd < 0:
+                self._open_file()
+            self._map_file()
+            self._write_names()
+
+    def _open_file(self) -> bytes:
+        """Opens and locks the file if the disk has room for it, and returns its content."""
+        descriptor = -1
+        try:
+            self._slots_path.parent.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(self._slots_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            content = os.pread(descriptor, _FILE_BYTES, 0)
+            if magic := _ANY_MAGIC.match(content):
+                check_version(self._slots_path, int(magic[1]), _FORMAT, SinkError)
+            self._fd, descriptor = descriptor, -1
         except BlockingIOError:
-            os.close(self._fd)
             raise SinkError(
                 f"{self._slots_path}: another edgesdk process uses this file; {_ANOTHER_FOLDER}"
             ) from None
         except OSError as error:
-            os.close(self._fd)
-            raise SinkError(
-                f"{self._slots_path}: {error.strerror}; free disk space there, or {_ANOTHER_FOLDER}"
-            ) from None
-        known = self._read_names()
-        self.incarnations = dict(known.incarnations)
-        self.unfinished = tuple(_unfinished(before, known.channels))
-        self._map[: len(_MAGIC)] = _MAGIC
-        self._free = list(range(_SLOTS - 1, -1, -1))
-        self._write_names()
+            self._raise_unless_full(self._slots_path, error)
+            return b""
+        finally:
+            if descriptor >= 0:
+                os.close(descriptor)
+        return content
+
+    def _map_file(self) -> None:
+        """Moves the entries from memory into the file, if the disk has room."""
+        if self._is_mapped or self._fd < 0:
+            return
+        try:
+            # Reserve the space now, or a full disk would cause SIGBUS on a later store.
+            os.ftruncate(self._fd, 0)
+            os.posix_fallocate(self._fd, 0, _FILE_BYTES)
+            mapped = mmap.mmap(self._fd, _FILE_BYTES)
+        except OSError as error:
+            self._raise_unless_full(self._slots_path, error)
+            return
+        mapped[:] = self._map[:]
+        self._map.close()
+        self._map, self._is_mapped = mapped, True
+
+    @staticmethod
+    def _raise_unless_full(path: Path, error: OSError) -> None:
+        if not is_disk_full(error):
+            raise SinkError(f"{path}: {error.strerror}; {_ANOTHER_FOLDER}") from None
 
     def add(self, channels: Iterable[tuple[str, str]]) -> None:
         """Appends *channels* (application, camera), continuing the numbering."""
@@ -337,13 +394,14 @@ class Journal:
 
         Pass *clean* if there are no open entries, to remove the files.
         """
+        self._retry_at = math.inf
         if self._fd >= 0:
             if clean:
                 self._slots_path.unlink(missing_ok=True)
                 self._names_path.unlink(missing_ok=True)
-            self._map.close()
             os.close(self._fd)
             self._fd = -1
+        self._map.close()
 
     def _read_names(self) -> _Names:
         try:
@@ -354,10 +412,15 @@ class Journal:
 
     def _write_names(self) -> None:
         data = msgspec.json.encode(_Names(self._channels, self.incarnations))
+        self._has_names = False
         try:
             write_atomically(self._names_path, data)
+            self._has_names = True
         except OSError as error:
-            raise SinkError(f"{self._names_path}: {error.strerror}") from None
+            self._raise_unless_full(self._names_path, error)
+            if not self._has_own_names:  # they would misname the entries of this run
+                self._names_path.unlink(missing_ok=True)
+        self._has_own_names |= self._has_names
 
 
 def _unfinished(data: bytes, channels: Sequence[tuple[str, str]]) -> list[UnfinishedEntry]:
@@ -390,7 +453,7 @@ def read_tail(paths: Iterable[str]) -> Written:
     """Reads the records in the last 16 MB of each file; skips lines that are not records."""
     written = Written()
     for path in paths:
-        for line in _tail(path):
+        for line in last_lines(Path(path)):
             try:
                 record = json.loads(line)
                 key = (
@@ -412,14 +475,3 @@ def key_of(record: ResultRecord) -> tuple[str, str, int, int, int]:
     """Returns the unique key of a record."""
     captured = record.captured.utc_ns
     return record.app, record.camera, record.incarnation, record.sequence, captured
-
-
-def _tail(path: str) -> list[bytes]:
-    try:
-        with open(path, "rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            start = file.seek(max(0, size - _TAIL_BYTES))
-            lines = file.read(_TAIL_BYTES).split(b"\n")
-    except OSError:
-        return []
-    return lines[1:] if start else lines

@@ -65,6 +65,7 @@ from edgesdk.runtime.pipeline import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
 from edgesdk.runtime.pipeline_stages import StageClock
 from edgesdk.runtime.preview import Previews
+from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.request import Outcome
 from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import remove_stale
@@ -176,6 +177,8 @@ class Node(DeprecatedNodeMembers):
         self.emulated = device
         self.previews = Previews(self._keep_pixels, lambda: self.plan)
         self.ledger = Ledger()
+        self.privacy = CameraPrivacy("" if config.cluster is None else config.cluster.site)
+        self.privacy.apply(self.spec.cameras)
         self.result_store = ResultStore(config)
         self.supervisor = CaptureSupervisor()
         self.dispatcher = FrameDispatcher(lambda: self.pipeline_manager.polled, self._sweep)
@@ -190,6 +193,7 @@ class Node(DeprecatedNodeMembers):
             device=self.emulated,
             history=history,
             state=state_directory(self.config.node),
+            privacy=self.privacy,
         )
         self.executor_pool = self.inference.executor_pool
         self.model_manager = self.inference.model_manager
@@ -267,18 +271,16 @@ class Node(DeprecatedNodeMembers):
             models = self._load_models(plan, progress, cancel)
             self.model_manager.keep(models.keys())
             remove_stale()
+            history = self.inference.history
             self.result_store.start(
                 plan,
                 node=self.name,
                 out=spec.out,
                 on_result=self._on_result,
+                history=None if history is None else history.sink,
                 standing=self._standing,
             )
             self.ledger.journal = self.result_store.journal
-            history = self.inference.history
-            if history is not None and history.sink is not None:
-                self.result_store.sinks.add(history.sink)
-                self.result_store.everything.append(history.sink)
             if cancel.is_set():
                 raise Cancelled("stopped before the first frame")
             self.inference.operator_registry.add(self._offered(spec, plan))
@@ -564,6 +566,8 @@ class Node(DeprecatedNodeMembers):
 
     def _switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:
         """Applies *diff*. Runs on the dispatcher."""
+        self.privacy.apply(diff.spec.cameras)
+        self.result_store.rotate(diff.spec.config.results)
         self.inference.note_sources(diff.spec.sources, diff.begin)
         self.pipeline_manager.switch(diff, awaiting)
         self.spec, self.plan = diff.spec, diff.plan

@@ -215,6 +215,16 @@ class NodeSpec:
         return (before.sources[camera], was.slots) != (self.sources[camera], now.slots)
 
 
+def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraConfig]:
+    """Returns the cameras of *config*, and those with *uris* by name. One that replaces a
+    configured camera keeps its ``frames`` setting."""
+    cameras = dict(config.cameras)
+    for name, uri in uris.items():
+        frames = cameras[name].frames if name in cameras else "cluster"
+        cameras[name] = CameraConfig(uri=uri, frames=frames)
+    return cameras
+
+
 def resolve(
     config: Config,
     apps: Sequence[Application[Any] | str] = (),
@@ -230,7 +240,7 @@ def resolve(
     Raises UsageError (GraphError, ConfigError). That includes having nothing to run, and an
     application without any of its cameras, unless the node is *standing*.
     """
-    every = {**config.cameras, **{n: CameraConfig(uri=uri) for n, uri in (cameras or {}).items()}}
+    every = with_sources(config, cameras or {})
     sources = {name: parse_source(camera.uri) for name, camera in every.items()}
     sources = {
         name: msgspec.structs.replace(source, decode=source.decode or config.node.decode or "")

@@ -96,7 +96,7 @@ class PipelineManager:
         self.polled: Sequence[CameraFeed] = ()
         self.result_streams: Mapping[tuple[str, str], ResultStream] = {}
         self.clocks: Mapping[tuple[str, str], StageClock] = {}
-        self.identities = NodeIdentities()
+        self.identities = NodeIdentities(inference.privacy)
         self._inference = inference
         self._ledger = ledger
         self._store = store
@@ -144,8 +144,7 @@ class PipelineManager:
                     graph = StageGraph(plan, camera, sinks=sinks)
                     live = spec.sources[camera].live
                     state = state_directory(spec.config.node) if live else None
-                    private = spec.cameras[camera].frames != "cluster"
-                    self.identities.connect(graph, state, private=private)
+                    self.identities.connect(graph, state)
                     before = here[camera].pipeline if camera in stay else None
                     restore(graph, states, None if before is None else before.graph)
                     diff.pipelines[camera] = CameraPipeline(

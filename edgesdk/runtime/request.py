@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
-from typing import Annotated, Any, Literal, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, cast
 
 import msgspec
 import numpy as np
@@ -22,6 +22,9 @@ from edgesdk.balance.interface import Reach
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import BackendError, OutOfMemory
 from edgesdk.graph.frames import FrameInfo
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.privacy import CameraPrivacy
 
 _OF_THE_BYTES = (
     *("model", "backend", "backend_version", "executed_on", "hardware", "precision"),
@@ -191,7 +194,7 @@ class Terms:
         app: The application that is charged for the work, with its *weight*.
         apps: All applications that use the result.
         operator: The operator id.
-        reach: How far the camera's frames may be offloaded.
+        reach: How far the camera's frames may be offloaded, as of the pipeline's start.
         exact: Results must be byte-identical to local ones, so frames are sent uncompressed and
             only to peers with an equal session.
         interactive: The client waits for each response before its next request, so low latency
@@ -199,6 +202,7 @@ class Terms:
         queue: Where its requests wait while no peer can run them; None if they always need a
             reservation.
         queued_frames: The camera's ``queue``, for which its ring has slots.
+        privacy: Decides whether a frame may leave now. None for a client's images.
     """
 
     camera: str
@@ -211,6 +215,7 @@ class Terms:
     interactive: bool = False
     queue: LocalQueue | None = field(default=None, compare=False)
     queued_frames: int = 1
+    privacy: CameraPrivacy | None = field(default=None, compare=False)
 
 
 def _never() -> bool:

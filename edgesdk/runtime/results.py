@@ -16,8 +16,9 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from edgesdk.capture import Kind, Source
-from edgesdk.config import Config
+from edgesdk.config import Config, ResultsConfig
 from edgesdk.core.results import ResultWriter
+from edgesdk.durations import parse_size
 from edgesdk.errors import RingError
 from edgesdk.graph import execution_id
 from edgesdk.graph.frames import FrameInfo
@@ -32,13 +33,16 @@ from edgesdk.records import (
     encode,
 )
 from edgesdk.runtime.latency import LatencyHistogram
-from edgesdk.runtime.ledger import Channel, End, Journal, key_of, read_tail
+from edgesdk.runtime.ledger import Channel, End, Journal, UnfinishedEntry, read_tail
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline_stages import FrameTask, Missing, PendingResult, worst
+from edgesdk.runtime.recovery import CrashRecovery
 from edgesdk.runtime.request import Execution, Times, version_of
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
-from edgesdk.sinks.outbox import OutboxLimits
+from edgesdk.sinks.jsonl import JsonLinesSink
+from edgesdk.sinks.outbox import Outbox, OutboxLimits
+from edgesdk.sinks.rotation import Rotation
 from edgesdk.values import Detections, Measurement, plain
 
 log = logging.getLogger(__name__)
@@ -47,6 +51,8 @@ _TRY_AGAIN_NS = 1_000_000_000
 _RESTART = "restart: the process ended before this frame had its result"
 # The limit on records awaiting delivery. Beyond it, the oldest is treated as delivered.
 _AWAITED = 8192
+# How long the records of an earlier run may take to reach the disk before its journal is cleared.
+_RECOVER_S = 2.0
 
 
 def decoder_of(source: Source) -> str:
@@ -382,8 +388,8 @@ def _measure(values: Mapping[str, Any]) -> tuple[int, int]:
 class ResultStore:
     """Delivers each record to its sinks, and tracks the frames whose records are not yet written.
 
-    A frame's journal entry is cleared (see :meth:`Channel.delivered`) once every file sink has
-    written its record; other sinks keep their outbox on disk. Owned by the dispatcher, except for
+    A frame's journal entry is cleared (see :meth:`Channel.delivered`) once its record is in every
+    file, in the history and in every outbox on disk. Owned by the dispatcher, except for
     :meth:`start`, :meth:`open_declared`, :meth:`stats` and :meth:`close`.
 
     Attributes:
@@ -404,8 +410,8 @@ class ResultStore:
         self.journal: Journal | None = None
         self.incarnations: dict[str, int] = {}
         self._rings: dict[str, ResultsRing] = {}
-        self._put: dict[Sink, int] = {}
-        self._awaited: deque[tuple[list[tuple[Sink, int]], Callable[[], None]]] = deque()
+        self._recovery = CrashRecovery()
+        self._awaited: deque[tuple[dict[Outbox, int], Callable[[], None]]] = deque()
 
     def start(
         self,
@@ -414,44 +420,64 @@ class ResultStore:
         node: str,
         out: Path | None,
         on_result: Callable[[dict[str, Any]], object] | None,
+        history: Sink | None = None,
         standing: bool = False,
     ) -> None:
-        """Opens the journal and the sinks of a run: those of *plan*, *out* and *on_result*.
+        """Opens the journal and the sinks of a run: those of *plan*, *out*, *on_result* and the
+        *history*.
 
-        Frames that an earlier run left open are reported as failed. A *standing* node's sinks can
+        Frames that an earlier run left open get their records. A *standing* node's sinks can
         change, so it has one journal for all of them. Raises SinkError.
         """
         if out is not None:
             self.everything.append(self.sinks.open("jsonl", {"path": out}))
         if on_result is not None:
             self.everything.append(self.sinks.open("callback", {"function": on_result}))
+        if history is not None:
+            self.sinks.add(history)
+            self.everything.append(history)
         if standing:
             self.jobs = JobResults(self._state / "jobs", self._limits)
-        declared = self.open_declared(plan)
-        sinks = {*self.everything, *declared}
-        if not standing and all(sink.kind == "callback" for sink in sinks):
+        sinks = {*self.everything, *self.open_declared(plan)}
+        if not standing and not any(sink.is_durable for sink in sinks):
             return
         files = sorted({sink.target for sink in sinks if sink.writes_file})
         name = "node" if standing else _journal_name(files, plan)
-        self.journal = Journal(self._state / "ledger", name)
-        written = read_tail(files)
-        self.incarnations = dict(written.incarnations)
+        self.journal = Journal(self._state / "ledger", name, partial(self._recover, plan, node))
+        self.incarnations = dict(read_tail(files).incarnations)
         for camera, number in self.journal.incarnations.items():
             self.incarnations[camera] = max(number, self.incarnations.get(camera, 0))
-        for app, camera, info in self.journal.unfinished:
-            failed = record(app, camera, info, End("failed", f"{node}: {_RESTART}"))
-            if key_of(failed) not in written.keys:
-                theirs = [
-                    (sink, failed)
-                    for planned, sink in zip(plan.sinks, declared, strict=True)
-                    if (planned.application, planned.camera) == (app, camera)
-                    and sink not in self.everything
-                ]
-                self._hand_on(failed, dict(theirs).items())
+
+    def _recover(self, plan: ExecutionPlan, node: str, entries: Sequence[UnfinishedEntry]) -> None:
+        if not entries:
+            return
+        end = End("failed", f"{node}: {_RESTART}")
+        self._recovery = CrashRecovery(record(*entry, end) for entry in entries)
+        self._recovery.complete(self.everything)
+        if self.jobs is not None:
+            self.jobs.put_missing(self._recovery.records)
+        self.open_declared(plan)
+        outboxes = [sink.outbox for sink in self.sinks.opened() if sink.is_durable]
+        until = time.monotonic() + _RECOVER_S
+        while any(one.settled() < one.added for one in outboxes) and time.monotonic() < until:
+            time.sleep(0.01)
 
     def open_declared(self, plan: ExecutionPlan) -> list[Sink]:
         """Returns the sinks that *plan* declares, in its order. Raises SinkError, UsageError."""
-        return [self.sinks.open(planned.kind, planned.params) for planned in plan.sinks]
+        sinks = [self.sinks.open(planned.kind, planned.params) for planned in plan.sinks]
+        self._recovery.complete_declared(plan, sinks, done=self.everything)
+        return sinks
+
+    def rotate(self, results: ResultsConfig) -> None:
+        """Applies the rotation of *results* to its file, and to no other."""
+        size = None if results.max_size is None else parse_size(results.max_size)
+        for sink in self.sinks.opened():
+            if isinstance(sink, JsonLinesSink):
+                is_named = (
+                    results.out and Path(results.out).resolve() == Path(sink.target).resolve()
+                )
+                rotation = Rotation(size, results.max_age, results.backups)
+                sink.set_rotation(rotation if is_named else Rotation())
 
     def note_incarnation(self, camera: str, number: int) -> None:
         """Records that *camera* reached incarnation *number*."""
@@ -476,28 +502,33 @@ class ResultStore:
         ring = self._rings.get(result.record.camera)
         if ring is not None:
             ring.tell(result)
-        self._hand_on(result.record, result.declared)
-        awaited = [(sink, put) for sink, put in self._put.items() if sink.writes_file]
-        if not awaited:
+        outboxes: set[Outbox] = set()
+        if self.jobs is not None and (job := self.jobs.outbox(result.record.app)) is not None:
+            self.jobs.put(result.record)
+            outboxes.add(job)
+        for sink, one in (*((sink, result.record) for sink in self.everything), *result.declared):
+            sink.put(one)
+            if sink.is_durable:
+                outboxes.add(sink.outbox)
+        if not outboxes:
             forget()
             return
-        self._awaited.append((awaited, forget))
+        self._awaited.append(({outbox: outbox.added for outbox in outboxes}, forget))
         if len(self._awaited) > _AWAITED:
             self._awaited.popleft()[1]()
 
     def acknowledge(self) -> None:
-        """Clears the journal entries whose records have reached their files."""
-        if not self._awaited:
-            return
-        stats = {sink: sink.stats() for sink in self._put if sink.writes_file}
-        through = {sink: one.delivered + one.discarded for sink, one in stats.items()}
-        while self._awaited and all(through.get(s, put) >= put for s, put in self._awaited[0][0]):
+        """Clears the journal entries whose records have reached all durable sinks."""
+        if self.journal is not None:
+            self.journal.retry()
+        while self._awaited and all(o.settled() >= n for o, n in self._awaited[0][0].items()):
             self._awaited.popleft()[1]()
 
     def forget(self, sinks: Iterable[Sink]) -> None:
         """Stops waiting for *sinks*, which are closed."""
         for sink in sinks:
-            self._put.pop(sink, None)
+            for awaited, _ in self._awaited:
+                awaited.pop(sink.outbox, None)
         self.acknowledge()
 
     def stats(self) -> dict[str, SinkStats]:
@@ -518,13 +549,6 @@ class ResultStore:
         self.acknowledge()
         if self.journal is not None:
             self.journal.close(clean=self.jobs is None or not self._awaited)
-
-    def _hand_on(self, record: ResultRecord, declared: Iterable[tuple[Sink, ResultRecord]]) -> None:
-        if self.jobs is not None:
-            self.jobs.put(record)
-        for sink, one in (*((sink, record) for sink in self.everything), *declared):
-            sink.put(one)
-            self._put[sink] = self._put.get(sink, 0) + 1
 
 
 def _journal_name(files: Sequence[str], plan: ExecutionPlan) -> str:

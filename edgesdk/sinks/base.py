@@ -118,7 +118,9 @@ class Sink:
         self.writes_file: bool = getattr(writer, "writes_file", False)
         self._encode = getattr(writer, "encode", encode)
         self._writer = writer
-        self._outbox = outbox
+        self.outbox = outbox
+        self.is_durable = self.writes_file or isinstance(outbox, DiskOutbox)
+        """Whether its records outlive the process once they have left the outbox's memory."""
         self._state: SinkState = "starting"
         self._lock = threading.Lock()
         self._delivered = 0
@@ -144,11 +146,16 @@ class Sink:
         """Queues a record for delivery. Thread-safe; never blocks or raises."""
         try:
             writer = self._writer
-            self._outbox.put(record_id(record), writer.route(record), self._encode(record))
+            self.outbox.put(record_id(record), writer.route(record), self._encode(record))
         except Exception as error:
             with self._lock:
                 self._unwritable += 1
             self._tell(f"discarded a record that cannot be serialized: {error}")
+
+    def stored(self, records: Sequence[ResultRecord]) -> dict[str, bytes]:
+        """Returns its latest records by id, at least those of the frames of *records*: as JSON, or
+        empty if it knows only the id. After a crash, these are not put again."""
+        return dict.fromkeys(self.outbox.recent_ids(), b"")
 
     def flush(self, timeout: float) -> bool:
         """Waits until all queued records are delivered or discarded. Returns False on timeout."""
@@ -169,11 +176,11 @@ class Sink:
             self.flush(timeout / 2)
         self._closing.set()
         self._try_now.set()
-        self._outbox.wake()
+        self.outbox.wake()
         if self._thread.is_alive():
             self._writer.abort()
             self._thread.join(max(0.0, deadline - time.monotonic()))
-        self._outbox.close(max(0.1, deadline - time.monotonic()))
+        self.outbox.close(max(0.1, deadline - time.monotonic()))
         with self._lock:
             self._state = "closed"
 
@@ -198,13 +205,13 @@ class Sink:
     def _counts(self) -> OutboxCounts:
         """Returns the outbox's counts, in which a record is pending until it has been counted as
         delivered or discarded. Requires _lock, which is not held while the disk is written."""
-        counts = self._outbox.counts()
+        counts = self.outbox.counts()
         return replace(counts, pending=max(counts.pending, self._leaving))
 
     def _run(self) -> None:
         failures = 0
         while not self._closing.is_set():
-            if self._outbox.wait(_IDLE_S):
+            if self.outbox.wait(_IDLE_S):
                 self._tell_discards()
                 delivery = self._deliver()
                 if delivery.away is None:
@@ -220,17 +227,17 @@ class Sink:
         for each one costs more than encoding and writing it."""
         before, self._written_at = self._written_at, time.monotonic()
         self._in_a_row = self._in_a_row + 1 if self._written_at - before < 2 * _COLLECT_S else 0
-        if self.writes_file and self._in_a_row > _STEADY and not self._outbox.counts().pending:
+        if self.writes_file and self._in_a_row > _STEADY and not self.outbox.counts().pending:
             self._try_now.wait(_COLLECT_S)
             self._try_now.clear()
 
     def _deliver(self) -> DeliveryReport:
         """Delivers the oldest records."""
-        entries = self._outbox.peek(self._writer.batch_records, self._writer.batch_bytes)
+        entries = self.outbox.peek(self._writer.batch_records, self._writer.batch_bytes)
         if not entries:
             # Records are pending but cannot be read from the disk. Back off instead of retrying in
             # a tight loop.
-            error = self._outbox.counts().error
+            error = self.outbox.counts().error
             return DeliveryReport(away=None if error is None else WriterUnavailable(error))
         try:
             delivery = _report_of(self._writer.deliver(entries), entries)
@@ -244,8 +251,8 @@ class Sink:
             self._tell(f"permanently rejected and discarded: {reason}")
         with self._lock:
             self._leaving = len(delivery.done) + len(delivery.refused)
-        delivered = self._outbox.remove(delivery.done)
-        refused = self._outbox.remove(delivery.refused)
+        delivered = self.outbox.remove(delivery.done)
+        refused = self.outbox.remove(delivery.refused)
         with self._empty:
             self._leaving = 0
             self._delivered += delivered
@@ -270,7 +277,7 @@ class Sink:
         self._try_now.clear()
 
     def _tell_discards(self) -> None:
-        discarded = self._outbox.counts().discarded
+        discarded = self.outbox.counts().discarded
         more = discarded - self._discards_told
         if more and self._say(f"the outbox is full: {more} of the oldest records were discarded"):
             self._discards_told = discarded

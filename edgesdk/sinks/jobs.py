@@ -68,6 +68,17 @@ class JobResults:
             for job in self._jobs.keys() - self._wanted:
                 self._forget_if_empty(job)
 
+    def outbox(self, job: str) -> DiskOutbox | None:
+        """Returns the outbox of *job*; None if there is no such job."""
+        return self._jobs.get(job)
+
+    def put_missing(self, records: Iterable[ResultRecord]) -> None:
+        """Stores those of *records* that their jobs have not stored before a crash."""
+        stored = set().union(*(outbox.recent_ids() for outbox in self._jobs.values()))
+        for record in records:
+            if record.id not in stored:
+                self.put(record)
+
     def put(self, record: ResultRecord) -> None:
         """Stores *record* if its application is a job. Never blocks."""
         outbox = self._jobs.get(record.app)

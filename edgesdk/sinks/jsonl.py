@@ -9,10 +9,12 @@ import contextlib
 import errno
 import fcntl
 import json
+import math
 import os
 import re
 import stat
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -23,8 +25,11 @@ from edgesdk.errors import SinkError
 from edgesdk.records import CaptureTime, ResultRecord, encode, map_pictures
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
+from edgesdk.sinks.rotation import Rotation, delete_oldest, rotate, rotated_files
 
 _TAIL_BLOCK = 1 << 16
+# Far larger than the records that can be in transit between the ledger and a file.
+_TAIL_BYTES = 16 << 20
 _LONGEST_LINE = 64 << 20
 _NOT_YET = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.EMFILE, errno.ENFILE)
 
@@ -41,8 +46,15 @@ class JsonLinesSink(Sink):
     def __init__(
         self, path: str | Path, *, name: str | None = None, limits: OutboxLimits | None = None
     ) -> None:
-        writer = LineFile(Path(path))
-        super().__init__(name or f"jsonl:{path}", writer, Outbox(limits or OutboxLimits()))
+        self._file = LineFile(Path(path))
+        super().__init__(name or f"jsonl:{path}", self._file, Outbox(limits or OutboxLimits()))
+
+    def set_rotation(self, rotation: Rotation) -> None:
+        """Applies *rotation* from the next record on. Any thread."""
+        self._file.rotation = rotation
+
+    def stored(self, records: Sequence[ResultRecord]) -> dict[str, bytes]:
+        return lines_by_id(last_lines(Path(self.target)))
 
 
 class LineFile(RecordWriter):
@@ -51,7 +63,9 @@ class LineFile(RecordWriter):
     The images of ``results.jsonl`` are stored as
     ``results.pictures/CAMERA/TIME-APPLICATION-NAME.jpg`` and referenced by ``file`` in their
     record. Each image is written before the line that references it. With *sync*, closing waits
-    until the lines are on disk.
+    until the lines are on disk. The file is opened again if another program renames it, and may be
+    truncated, as logrotate does. A last line that is no record is an error, unless the file
+    *is_own*: a power cut can leave anything there.
     """
 
     kind = "jsonl"
@@ -59,13 +73,16 @@ class LineFile(RecordWriter):
     batch_records = 256
     longest_pause_s = 2.0
 
-    def __init__(self, path: Path, *, sync: bool = True) -> None:
-        self._sync = sync
+    def __init__(self, path: Path, *, sync: bool = True, is_own: bool = False) -> None:
+        self.rotation = Rotation()
+        self._sync, self._is_own = sync, is_own
         self.target = str(path)
         self._path = path
         self._file = -1
         self._regular = True
         self._length = 0  # bytes in complete lines
+        self._began_ns = 0  # the time of the first record; 0 until it is needed
+        self._backups: int | None = None  # the limit that was last applied
 
     def open(self) -> None:
         try:
@@ -96,21 +113,67 @@ class LineFile(RecordWriter):
         return encode({**said, "outputs": outputs}) + b"\n" + msgspec.msgpack.encode(files)
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
+        report = DeliveryReport()
         try:
-            if self._file >= 0 and self._regular and not self._in_place():
-                self.close()  # rotated or deleted: continue in a new file
-            if self._file < 0:
-                self._open()
-            lines = []
-            for entry in entries:
-                line, _, pictures = entry.payload.partition(b"\n")
-                lines.append(line + b"\n")
-                if pictures:
-                    self._write_pictures(msgspec.msgpack.decode(pictures, type=dict[str, bytes]))
-            self._append(b"".join(lines))
+            while len(report.done) < len(entries):
+                report.done += self._write_some(entries[len(report.done) :])
         except OSError as error:
-            raise WriterUnavailable(f"cannot write {self._path}: {error.strerror}") from None
-        return DeliveryReport(done=[entry.sequence for entry in entries])
+            report.away = WriterUnavailable(f"cannot write {self._path}: {error.strerror}")
+            if not report.done:
+                raise report.away from None
+        return report
+
+    def _write_some(self, entries: Sequence[OutboxEntry]) -> list[int]:
+        """Writes the first *entries* that fit into one file, and returns their numbers."""
+        if self._file >= 0 and self._regular and not self._in_place():
+            self.close()  # rotated or deleted: continue in a new file
+        if self._file < 0:
+            self._open()
+        parts = [entry.payload.partition(b"\n") for entry in entries]
+        room = self._room_for(len(parts[0][0]) + 1) if self._regular else math.inf
+        lines: list[bytes] = []
+        for line, _, pictures in parts:
+            room -= len(line) + 1
+            if lines and room < 0:
+                break
+            lines.append(line + b"\n")
+            if pictures:
+                self._write_pictures(msgspec.msgpack.decode(pictures, type=dict[str, bytes]))
+        self._append(b"".join(lines))
+        return [entry.sequence for entry in entries[: len(lines)]]
+
+    def _room_for(self, size: int) -> float:
+        """Rotates the file if it is too old, or too large for *size* more bytes. Returns how many
+        bytes it can take."""
+        max_bytes, max_age_ns, backups = self.rotation
+        self._length = os.fstat(self._file).st_size  # logrotate may have truncated it
+        if not max_bytes and not max_age_ns:
+            return math.inf
+        file = Path(os.path.realpath(self._path))
+        is_due = self._length + size > (max_bytes or math.inf) or self._is_older(max_age_ns)
+        if self._length and is_due:
+            rotate(file)
+            self.close()
+            self._backups = None
+        if backups is not None and backups != self._backups:
+            delete_oldest(file, backups, self._path.with_name(f"{self._path.stem}.pictures"))
+            self._backups = backups
+        if self._file < 0:
+            self._open()
+        return (max_bytes or math.inf) - self._length
+
+    def _is_older(self, max_age_ns: int | None) -> bool:
+        now_ns = time.time_ns()
+        if not self._length or self._began_ns > now_ns:
+            self._began_ns = now_ns
+        elif not self._began_ns:
+            self._began_ns = now_ns
+            first = os.pread(self._file, 1 << 20, 0).partition(b"\n")[0]
+            with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
+                self._began_ns = min(
+                    now_ns, msgspec.json.decode(first, type=_Dated).captured.utc_ns
+                )
+        return max_age_ns is not None and now_ns - self._began_ns >= max_age_ns
 
     def close(self) -> None:
         if self._file < 0:
@@ -133,9 +196,10 @@ class LineFile(RecordWriter):
         )
         try:
             self._regular = stat.S_ISREG(os.fstat(file).st_mode)
+            self._began_ns = 0
             if self._regular:
                 self._lock(file)
-                self._length = _cut_torn_line(file, self._path)
+                self._length = _cut_torn_line(file, self._path, self._is_own)
         except BaseException:
             os.close(file)
             raise
@@ -174,6 +238,40 @@ class LineFile(RecordWriter):
             self.close()  # reopening removes the partial line
 
 
+def last_lines(path: Path) -> list[bytes]:
+    """Returns the lines in the last 16 MB of the results in *path*, which may continue a file that
+    edgesdk or logrotate has rotated. None if there is no such regular file."""
+    real = Path(os.path.realpath(path))
+    lines: list[bytes] = []
+    left = _TAIL_BYTES
+    for file in (real, real.with_name(f"{real.name}.1"), *reversed(rotated_files(real))):
+        with contextlib.suppress(OSError):
+            if left > 0 and file.is_file():
+                with file.open("rb") as stream:
+                    start = stream.seek(max(0, stream.seek(0, os.SEEK_END) - left))
+                    data = stream.read(left)
+                left -= len(data)
+                lines[:0] = data.split(b"\n")[bool(start) :]
+    return lines
+
+
+class _Identified(msgspec.Struct):
+    id: str
+
+
+class _Dated(msgspec.Struct):
+    captured: CaptureTime
+
+
+def lines_by_id(lines: Iterable[bytes]) -> dict[str, bytes]:
+    """Returns those of *lines* that are records, by their ids."""
+    records = {}
+    for line in lines:
+        with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
+            records[msgspec.json.decode(line, type=_Identified).id] = line
+    return records
+
+
 def picture_file(record: dict[str, Any], name: str) -> str:
     """Returns ``CAMERA/TIME-APPLICATION-NAME.jpg`` for the image *name* of *record*.
 
@@ -182,15 +280,15 @@ def picture_file(record: dict[str, Any], name: str) -> str:
     captured = record["captured"]
     utc_ns = captured.utc_ns if isinstance(captured, CaptureTime) else captured["utc_ns"]
     moment = datetime.fromtimestamp(utc_ns // 10**9, timezone.utc)
-    time = f"{moment:%Y%m%dT%H%M%S}.{utc_ns % 10**9 // 1000:06}Z"
+    stamp = f"{moment:%Y%m%dT%H%M%S}.{utc_ns % 10**9 // 1000:06}Z"
     camera, app, named = (
         re.sub(r"[^\w.-]", "_", text)[:64].lstrip(".") or "_"
         for text in (record["camera"], record["app"], name)
     )
-    return f"{camera}/{time}-{app}-{named}.jpg"
+    return f"{camera}/{stamp}-{app}-{named}.jpg"
 
 
-def _cut_torn_line(file: int, path: Path) -> int:
+def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:
     """Truncates *file* after its last complete line and returns its new length."""
     size = os.fstat(file).st_size
     start = size
@@ -204,7 +302,7 @@ def _cut_torn_line(file: int, path: Path) -> int:
     torn = tail[tail.rfind(b"\n") + 1 :]
     if not torn:
         return size
-    if not torn.startswith(b"{"):
+    if not is_own and not torn.startswith(b"{"):
         raise _not_ours(path)
     try:
         json.loads(torn)

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.errors import SinkError
+from edgesdk.files import is_disk_full
 from edgesdk.redaction import redact
 from edgesdk.stores import check_database
 
@@ -40,6 +41,10 @@ CREATE TABLE IF NOT EXISTS records (
     payload BLOB NOT NULL
 )
 """
+# A ring of ids, which tells the process after a crash what need not be added again. Releases up to
+# 7956fbe8 lack and ignore it.
+_RECENT_SCHEMA = "CREATE TABLE IF NOT EXISTS recent (slot INTEGER PRIMARY KEY, id TEXT NOT NULL)"
+_RECENT_IDS = 8192
 _PRAGMAS = (
     "PRAGMA auto_vacuum = INCREMENTAL",
     "PRAGMA journal_mode = WAL",
@@ -134,6 +139,8 @@ class Outbox:
         self._limits = limits
         self._queue = EntryQueue(limits)
         self._changed = threading.Condition()
+        self.added = 0
+        """How many records were put into it."""
         self._sequence = 0
         self._discarded = 0
         self._woken = False
@@ -146,6 +153,7 @@ class Outbox:
                 self._discarded += 1
                 return
             self._sequence += 1
+            self.added += 1
             self._discarded += self._queue.append(OutboxEntry(self._sequence, id, route, payload))
             self._changed.notify_all()
 
@@ -176,6 +184,16 @@ class Outbox:
         """Returns the numbers of pending and discarded records."""
         with self._changed:
             return OutboxCounts(len(self._queue), 0, self._discarded, None)
+
+    def settled(self) -> int:
+        """Returns how many of the ``added`` records a crash can no longer lose: they were
+        delivered, stored on disk or discarded."""
+        with self._changed:
+            return self.added - len(self._queue)
+
+    def recent_ids(self) -> set[str]:
+        """Returns the ids of the latest records that reached the disk, delivered or not."""
+        return set()
 
     def close(self, timeout: float) -> None:
         """Writes buffered records to disk, if there is a file. Later records are discarded."""
@@ -208,7 +226,8 @@ class DiskOutbox(Outbox):
         try:
             check_database(path, _FORMAT, SinkError)
         except SinkError:
-            os.close(self._lock_file)
+            if self._lock_file >= 0:
+                os.close(self._lock_file)
             raise
         # _changed guards the counters and the in-memory queue, and is never held during disk I/O.
         # _disk guards the database and is acquired before _changed.
@@ -253,6 +272,12 @@ class DiskOutbox(Outbox):
                     self._fail(error)
             with self._changed:
                 return gone + self._queue.remove(wanted)
+
+    def recent_ids(self) -> set[str]:
+        with self._disk, suppress(sqlite3.Error):
+            if self._database is not None:
+                return {id for (id,) in self._database.execute("SELECT id FROM recent")}
+        return set()
 
     def counts(self) -> OutboxCounts:
         with self._changed:
@@ -321,6 +346,11 @@ class DiskOutbox(Outbox):
             database.executemany(
                 "INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)",
                 [(e.sequence, e.id, e.route, e.payload) for e in entries],
+            )
+            database.execute(_RECENT_SCHEMA)
+            database.executemany(
+                "INSERT OR REPLACE INTO recent VALUES (?, ?)",
+                [(e.sequence % _RECENT_IDS, e.id) for e in entries],
             )
         with self._changed:
             self._discarded += given_up
@@ -392,6 +422,10 @@ class DiskOutbox(Outbox):
         return self._database is not None
 
     def _open(self) -> None:
+        if self._lock_file < 0:
+            self._lock_file = _lock(self._path)
+        if self._lock_file < 0:
+            raise SinkError("the disk is full")
         check_database(self._path, _FORMAT, SinkError)  # again: the disk may have been unavailable
         os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         database = sqlite3.connect(self._path, timeout=1.0, check_same_thread=False)
@@ -450,12 +484,15 @@ class DiskOutbox(Outbox):
 
 
 def _lock(path: Path) -> int:
-    """Locks *path* until the returned descriptor is closed or the process dies."""
+    """Locks *path* until the returned descriptor is closed or the process dies. Returns -1 if the
+    disk has no room for the lock."""
     lock = path.with_name(path.name + ".lock")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
+        if is_disk_full(error):
+            return -1
         raise SinkError(
             f"cannot create an outbox in {path.parent}: {error.strerror}; configure another state "
             "directory for the node"

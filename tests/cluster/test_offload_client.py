@@ -18,12 +18,14 @@ from edgesdk.cluster.node_scheduler import NodeScheduler
 from edgesdk.cluster.offload import OffloadClient
 from edgesdk.cluster.priority_worker import Priority, PriorityWorker
 from edgesdk.cluster.transport import CallFailure
+from edgesdk.config import CameraConfig
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import PeerFailed
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.models import load_card
 from edgesdk.runtime.model_session import KnownModel, ModelLoader
+from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.request import ImageRegion, OperatorCall, Outcome, Request, Terms
 from edgesdk.runtime.user_operators import OperatorRegistry, RemoteOperator, UserOperatorRunner
 from tests.waiting import LONGER_THAN_PATIENCE, PATIENCE, wait_for
@@ -56,7 +58,7 @@ class Origin:
             ready=lambda group: True,
             failed=lambda group, own_fault: self.own_faults.append(own_fault),
         )
-        peer: Any = lambda number: SimpleNamespace(node_id="peer")  # noqa: E731
+        peer: Any = lambda number: SimpleNamespace(node_id="peer", site="annex")  # noqa: E731
         self.client = OffloadClient(self.local, way, events, report=self.told.extend, peer=peer)
 
     def ask(self, model: Any, picture: Any, at: int = 1, **said: Any) -> tuple[FrameGroup, Request]:
@@ -95,6 +97,19 @@ def test_a_model_that_broke_on_a_peer_is_a_failure_of_that_peer(cards: Any, reas
         assert f"{outcome.error.node}: {outcome.error}" == "peer: ort: broken"
     else:
         assert outcome.dropped == "deadline"
+    origin.client.close()
+
+
+@pytest.mark.parametrize(
+    ("frames", "reason"), [("node", "private"), ("site", "private"), ("cluster", "deadline")]
+)
+def test_a_waiting_group_follows_a_reload_of_its_cameras_setting(cards, frames, reason):
+    privacy, origin = CameraPrivacy("main"), Origin("deadline")
+    privacy.apply({"cam": CameraConfig(uri="synthetic:")})
+    model = KnownModel.of(load_card(cards.cells))
+    group, _ = origin.ask(model, ImageRegion(PIXELS, "BGR"), privacy=privacy)
+    privacy.apply({"cam": CameraConfig(uri="synthetic:", frames=frames)})
+    assert origin.send(group) == reason
     origin.client.close()
 
 

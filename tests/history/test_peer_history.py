@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import av
 import pytest
+from msgspec.structs import replace
 
 from edgesdk.cluster.discovery import parse_address
 from edgesdk.cluster.pki import Credentials
@@ -50,6 +51,31 @@ def test_the_owner_sends_frames_only_where_they_may_go(
             client.post("/past/clips", params=north, json={"camera": camera, "at": AT}).status_code,
         ]
         assert statuses == ([200, 200, 200] if camera in visible else [503, 204, 503])
+
+
+def test_reprocessing_is_shared_by_the_current_setting(nodes: WebNodes) -> None:
+    def recipients(folder: str, caller: str = "north") -> list[str]:
+        credentials = Credentials.load(nodes.authority.folder / f"{caller}.bundle")
+        address, path = parse_address(nodes.addresses["north"]), str(nodes.folder / folder)
+        return sorted(one[0] for one in request(credentials, address, "history.recipients", path))
+
+    assert recipients("north/door") == ["far", "south"]
+    assert recipients("north/hall") == ["south"]
+    (nodes.folder / "copy" / "door").mkdir(parents=True)
+    for folder in ("north/safe", "north/removed", "copy/door", "far/yard"):
+        assert recipients(folder) == []
+    assert recipients("north/door", caller="south") == []
+
+    north = nodes.nodes["north"]
+    before = north.node.config
+    private = {**before.cameras, "door": replace(before.cameras["door"], frames="node")}
+    north.reload(replace(before, cameras=private))
+    try:
+        assert recipients("north/door") == []
+        image = nodes.client("south").get(f"/past/door/{AT}.jpg", params={"node": "north"})
+        assert image.status_code == 503
+    finally:
+        north.reload(before)
 
 
 def test_a_certificate_gives_no_private_frames_and_no_other_operation(nodes: WebNodes) -> None:

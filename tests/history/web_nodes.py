@@ -9,7 +9,7 @@ from pathlib import Path
 
 import httpx
 
-from edgesdk import start_node
+from edgesdk import RunningNode, start_node
 from edgesdk.cluster.pki_authority import Authority
 from edgesdk.config import parse_config
 from tests.history.scenes import record, store_tracks
@@ -46,6 +46,7 @@ class WebNodes(ExitStack):
         self.addresses = {name: _free_address() for name in ("north", "south", "far")}
         self.urls = {name: f"http://{_free_address()}" for name in self.addresses}
         self.running: dict[str, ExitStack] = {}
+        self.nodes: dict[str, RunningNode] = {}
 
     def start(self) -> None:
         for name, more in (("north", _NORTH), ("south", ""), ("far", _FAR)):
@@ -60,7 +61,8 @@ class WebNodes(ExitStack):
                 site = "{"annex" if name == "far" else "main"}"
                 discovery = false"""
             self.running[name] = self.enter_context(ExitStack())
-            self.running[name].enter_context(start_node(parse_config(text, directory=self.folder)))
+            node = start_node(parse_config(text, directory=self.folder))
+            self.nodes[name] = self.running[name].enter_context(node)
         for name in self.running:
             wait_for(lambda name=name: self._nodes(name) == ["far", "north"], every=0.1)
 
