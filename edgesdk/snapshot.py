@@ -9,14 +9,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
-import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.records import ApplicationSummary, CameraState, EmulatedTimes, Placed, SinkStats
-from edgesdk.values import Detections
+
+if TYPE_CHECKING:  # commands that only print a table start without NumPy
+    import numpy as np
+    from numpy.typing import NDArray
+
+    from edgesdk.values import Detections
 
 LATENCY_BOUNDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_FORMAT = "FORMAT parquet, COMPRESSION zstd, PARQUET_VERSION V2"  # V2 stores times as differences
 _MAX_DAMAGED_BYTES = 1 << 20
 _ROW_GROUP_BYTES = 64 << 20  # of JSON lines; DuckDB holds a whole group in memory
 _IN_COLUMNS = {"app", "captured", "outputs", *LEADING, *TRAILING}
@@ -225,7 +226,7 @@ def _sha256(file: Path, size: int) -> str:
 def _copy(database: DuckDBPyConnection, select: str, draft: Path, options: str) -> None:
     draft.unlink(missing_ok=True)  # of a killed process
     target = sql_text(str(draft))
-    database.execute(f"COPY ({select}) TO {target} (FORMAT parquet, COMPRESSION zstd, {options})")
+    database.execute(f"COPY ({select}) TO {target} ({_FORMAT}, {options})")
 
 
 def _publish(draft: Path, target: Path) -> None:
