@@ -1,9 +1,10 @@
-"""Writes files atomically."""
+"""Writes files atomically, and recognises a full disk."""
 
 from __future__ import annotations
 
 import errno
 import os
+import shutil
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,12 @@ from pathlib import Path
 def is_disk_full(error: OSError) -> bool:
     """Returns whether *error* is due to a lack of space or quota."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def free_bytes(path: Path) -> int:
+    """Returns the free space of the disk on which *path* is, or would be created."""
+    existing = next(place for place in (path, *path.absolute().parents) if place.exists())
+    return shutil.disk_usage(existing).free
 
 
 def write_atomically(

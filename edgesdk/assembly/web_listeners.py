@@ -6,7 +6,9 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError
+from edgesdk.files import free_bytes
 
 if TYPE_CHECKING:
     from edgesdk.assembly.web_ui import WebParts
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _remote_log = logging.getLogger("edgesdk.web.remote")
 
+_NEEDED_BYTES = 256 << 10
 _PURPOSES = {
     "listen": "metrics, health and previews",
     "remote": "web UI for other computers",
@@ -40,8 +43,15 @@ class WebListeners:
 
     def start(self) -> None:
         """Starts the configured servers. Raises EdgeError."""
+        config = self._node().config
         for key in _PURPOSES:
-            self._apply(key, self._node().config.web)
+            try:
+                self._apply(key, config.web)
+            except EdgeError as error:  # noqa: PERF203
+                # Remote access needs its accounts and certificate, but the cameras do not.
+                if key != "remote" or free_bytes(state_directory(config.node)) > _NEEDED_BYTES:
+                    raise
+                log.error("no remote access until the disk has room and you reload: %s", error)
 
     def reload(self) -> None:
         """Applies a changed table. A server whose new settings fail keeps the previous ones."""

@@ -34,7 +34,7 @@ _CLOCK_FILE = "history-clock.json"
 # Room for a starting node's ledger, outboxes and other state.
 _START_BYTES = 8 << 20
 # A video that has not grown for this long is no longer written.
-_CLOSED_S = 60.0
+_CLOSED_S = 15.0
 
 
 def _disk_space(folder: Path) -> tuple[int, int]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import threading
 from collections.abc import Iterable
 from dataclasses import replace
@@ -12,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import UsageError
+from edgesdk.files import free_bytes
 from edgesdk.records import ResultRecord, SinkStats
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
 
@@ -46,8 +46,7 @@ class JobResults:
     def __init__(self, folder: Path, limits: OutboxLimits) -> None:
         self._folder = folder
         # Records include images and must be kept while the client is offline.
-        there = next(place for place in (folder, *folder.absolute().parents) if place.exists())
-        room = min(_MOST_BYTES, shutil.disk_usage(there).free // 10)
+        room = min(_MOST_BYTES, free_bytes(folder) // 10)
         self._limits = replace(limits, bytes=max(limits.bytes, room))
         self._lock = threading.Lock()
         self._wanted: frozenset[str] = frozenset()

@@ -63,7 +63,8 @@ def test_a_starting_node_deletes_video_of_any_hour(disk, age):
 def test_a_node_with_nothing_to_delete_analyses_and_deletes_nothing(disk):
     video = store_killed_recording(disk / "past" / "door", time.time_ns() - 3 * HOUR)
     fill(disk)
-    with edge.start_node(parse_config(CONFIG.format(free="0%"), directory=disk.parent)) as node:
+    text = CONFIG.format(free="0%") + 'web.remote = "127.0.0.1:0"'
+    with edge.start_node(parse_config(text, directory=disk.parent)) as node:
         assert next(iter(node.results()))["camera"] == "door"
     assert video.exists()
 
