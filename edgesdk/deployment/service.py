@@ -151,10 +151,9 @@ class DeploymentService:
     def _exposed(self) -> list[str]:
         """Returns a warning for each stored program that contains secrets."""
         return [
-            f"the program in {folder} contains a private key or other credentials: "
+            f"the program in {folder} contains a private key or other credentials, in "
             f"{', '.join(map(repr, names[:10]))}. This node does not pass it on, but other nodes "
-            "may have read it. Replace these secrets: see 'Keys that deploy uploaded' in "
-            "docs/upgrade.md"
+            "may have read it. To replace them, see 'Keys that deploy uploaded' in docs/upgrade.md"
             for folder, names in (self._programs.exposed() | self._uploaded.exposed()).items()
         ]
 

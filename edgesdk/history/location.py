@@ -44,10 +44,10 @@ def kept_applications(config: Config) -> list[str]:
     Raises UsageError if there are none.
     """
     note = read_note(config)
-    found = [app.app for app in config.apps.values()] or (note.apps if note else [])
-    if not found:
+    addresses = [app.app for app in config.apps.values()] or (note.apps if note else [])
+    if not addresses:
         raise UsageError("specify the application: --app FILE.py:NAME")
-    return found
+    return addresses
 
 
 def history_root(config: Config, given: Path | None = None) -> Path:

@@ -211,7 +211,7 @@ class Profiler:
 
 
 def _lines(
-    process: subprocess.Popen[bytes], replies: IO[bytes], words: IO[bytes]
+    process: subprocess.Popen[bytes], replies: IO[bytes], errors: IO[bytes]
 ) -> Iterator[Ready | Second]:
     for line in replies:
         if line.startswith(b'{"schema"'):
@@ -219,8 +219,8 @@ def _lines(
         said: Ready | Second = msgspec.json.decode(line, type=Ready | Second)
         yield said
     code = process.wait(5)
-    words.seek(max(0, words.tell() - 2048))
-    last = words.read(2048).decode(errors="replace").strip().splitlines()[-1:]
+    errors.seek(max(0, errors.tell() - 2048))
+    last = errors.read(2048).decode(errors="replace").strip().splitlines()[-1:]
     raise EdgeError(redact(f"the test run's process exited with code {code}: {''.join(last)}"))
 
 

@@ -33,7 +33,6 @@ UPLOADED_FOLDER = "programs"
 
 CHUNK_BYTES = 512 << 10
 MAX_ZIP_BYTES = 64 << 20
-_MAX_BYTES = MAX_PROGRAM_BYTES
 _MAX_PROGRAMS = 64
 _FORMAT = 1
 _PREFIX = "program/"
@@ -105,7 +104,7 @@ def unpack_program(data: bytes, folder: Path) -> None:
     beside = folder.with_name(f".{folder.name}.new")
     shutil.rmtree(beside, ignore_errors=True)
     try:
-        left = _MAX_BYTES
+        left = MAX_PROGRAM_BYTES
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             for entry, path in _entries(archive):
                 file = beside / path
@@ -114,7 +113,9 @@ def unpack_program(data: bytes, folder: Path) -> None:
                     while part := packed.read(min(1 << 20, left + 1)):
                         left -= len(part)
                         if left < 0:
-                            raise ProgramError(f"the program has more than {_MAX_BYTES >> 20} MB")
+                            raise ProgramError(
+                                f"the program has more than {MAX_PROGRAM_BYTES >> 20} MB"
+                            )
                         out.write(part)
                     # A folder that exists counts as complete, also after a power cut.
                     out.flush()
@@ -141,7 +142,7 @@ def _entries(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.ZipInfo, PurePo
 
 def _secrets_in_zip(data: bytes) -> list[str]:
     """Returns the files with secrets among those that :func:`unpack_program` would write."""
-    names, left = [], _MAX_BYTES
+    names, left = [], MAX_PROGRAM_BYTES
     with suppress(*_BAD_ZIP, OSError), zipfile.ZipFile(io.BytesIO(data)) as archive:
         for entry in archive.infolist():
             left -= entry.file_size

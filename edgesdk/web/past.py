@@ -80,7 +80,8 @@ def past_routes(past: PastView) -> list[Route]:
     @reporting
     async def query(request: Request) -> Response:
         """Runs one SQL SELECT on the stored results and returns ``columns`` and up to 10,000
-        ``rows``. The body is the statement as a JSON string, at most 16 KB.
+        ``rows``, and ``warnings`` about skipped files. The body is the statement as a JSON string,
+        at most 16 KB.
         """
         sql = msgspec.json.decode(await posted(request), type=str)
         return json_response(await run_in_threadpool(past.query, sql))

@@ -19,6 +19,7 @@ import edgesdk as edge
 
 @edge.operator(version=1)
 def work(frame):
+    print("stray output", end="", flush=True)
     end = time.thread_time() + 0.01
     while time.thread_time() < end:
         pass

@@ -155,7 +155,7 @@ def test_hostile_programs_are_refused_and_leave_nothing(
 
 
 def test_a_bomb_is_not_unpacked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgesdk.runtime.programs._MAX_BYTES", 1000)
+    monkeypatch.setattr("edgesdk.runtime.programs.MAX_PROGRAM_BYTES", 1000)
     with pytest.raises(ProgramError, match="more than"):
         unpack_program(zipped(a=bytes(600), b=bytes(600)), tmp_path / "bomb")
     assert not list(tmp_path.iterdir())
