@@ -6,6 +6,7 @@ It reads DuckDB's syntax tree, and errs towards more: what it does not understan
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +28,11 @@ _MONOTONIC = {"+", "-", "date_trunc", "datetrunc", "time_bucket", "timezone", "y
 _MONOTONIC |= {"epoch", "epoch_ms", "epoch_us", "epoch_ns"}
 # Of the time itself, these are constant within a quarter of an hour, in every time zone.
 _CALENDAR_PARTS = {"hour", "day", "month", "dayofweek", "isodow"}
-_VOLATILE = {"random", "uuid", "uuidv4", "uuidv7", "gen_random_uuid", "nextval"}
+# Only these are evaluated ahead of the query: others may be volatile, or reach files.
+_CONSTANT_FUNCTION = re.compile(
+    r"[-+*/|]+|now|today|get_current_timestamp|transaction_timestamp|trunc|timezone|time_bucket"
+    r"|strptime|year|current_date|(to_|make_|date|epoch)\w*"
+)
 _KEYWORD_FUNCTIONS = {"current_date", "current_timestamp", "localtimestamp"}
 _PLAIN_TABLE_FUNCTIONS = {"unnest", "range", "generate_series", "json_each", "json_tree"}
 _QUARTER_US = HOUR_NS // 4000
@@ -49,7 +54,7 @@ def query_scope(
     """Returns the hours that *sql* needs of each table, by its name as written; None if it may read
     any table. *days* are the starts of the days that have data, in nanoseconds since 1970.
 
-    Parts of *sql* are evaluated in *database*, though never a subquery.
+    Its comparisons of times are evaluated in *database*.
     """
     try:
         tree = _parse(database, sql)
@@ -253,9 +258,10 @@ def _is_constant(expression: _Node) -> bool:
         if node.get("class") == "COLUMN_REF":
             if ".".join(node["column_names"]).lower() not in _KEYWORD_FUNCTIONS:
                 return False
-        elif node.get("class") not in (None, "CONSTANT", "CAST", "TYPE", "FUNCTION"):
-            return False
-        if _function(node) in _VOLATILE:
+        elif node.get("class") == "FUNCTION":
+            if not _CONSTANT_FUNCTION.fullmatch(_function(node)):
+                return False
+        elif node.get("class") not in (None, "CONSTANT", "CAST", "TYPE"):
             return False
     return True
 

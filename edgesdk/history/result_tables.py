@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -157,8 +158,10 @@ def _exclude_damaged(catalog: ResultCatalog, groups: list[FileGroup], error: Exc
     """Marks the files that caused *error* as unreadable, and returns whether there are any."""
     import duckdb
 
-    of_the_query = duckdb.OutOfMemoryException, duckdb.PermissionException, duckdb.DataError
-    if isinstance(error, of_the_query) and "Parquet" not in str(error):
+    if isinstance(error, duckdb.OutOfMemoryException | duckdb.PermissionException):
+        return False
+    is_about_a_value = isinstance(error, duckdb.DataError | duckdb.InvalidInputException)
+    if is_about_a_value and not re.search("parquet|file|encoding", str(error), re.IGNORECASE):
         return False
     before = len(catalog.unreadable)
     # Most errors name the file, which saves reading all of them.

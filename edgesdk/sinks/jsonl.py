@@ -9,6 +9,7 @@ import contextlib
 import errno
 import fcntl
 import json
+import logging
 import math
 import os
 import re
@@ -26,6 +27,8 @@ from edgesdk.records import CaptureTime, ResultRecord, encode, map_pictures
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.sinks.rotation import Rotation, delete_oldest, rotate, rotated_files
+
+log = logging.getLogger(__name__)
 
 _TAIL_BLOCK = 1 << 16
 # Far larger than the records that can be in transit between the ledger and a file.
@@ -82,6 +85,7 @@ class LineFile(RecordWriter):
         self._regular = True
         self._length = 0  # bytes in complete lines
         self._began_ns = 0  # the time of the first record; 0 until it is needed
+        self._can_rotate = True
         self._backups: int | None = None  # the limit that was last applied
 
     def open(self) -> None:
@@ -152,7 +156,8 @@ class LineFile(RecordWriter):
         file = Path(os.path.realpath(self._path))
         is_due = self._length + size > (max_bytes or math.inf) or self._is_older(max_age_ns)
         if self._length and is_due:
-            rotate(file)
+            if not self._rotate(file):
+                return math.inf
             self.close()
             self._backups = None
         if backups is not None and backups != self._backups:
@@ -161,6 +166,18 @@ class LineFile(RecordWriter):
         if self._file < 0:
             self._open()
         return (max_bytes or math.inf) - self._length
+
+    def _rotate(self, file: Path) -> bool:
+        """Returns whether *file* was renamed. If not, it goes on growing: records matter more."""
+        try:
+            rotate(file)
+        except OSError as error:
+            if self._can_rotate:
+                log.warning("%s cannot be rotated, so it keeps growing: %s", file, error.strerror)
+            self._can_rotate = False
+        else:
+            self._can_rotate = True
+        return self._can_rotate
 
     def _is_older(self, max_age_ns: int | None) -> bool:
         now_ns = time.time_ns()
@@ -240,7 +257,7 @@ class LineFile(RecordWriter):
 
 def last_lines(path: Path) -> list[bytes]:
     """Returns the lines in the last 16 MB of the results in *path*, which may continue a file that
-    edgesdk or logrotate has rotated. None if there is no such regular file."""
+    edgesdk or logrotate has rotated. Empty if there is no such regular file."""
     real = Path(os.path.realpath(path))
     lines: list[bytes] = []
     left = _TAIL_BYTES

@@ -42,6 +42,7 @@ QUERIES = {
     f"FROM gate, unnest(cars.items) WHERE time >= {T2}": {2, 30},
     f"FROM other o LEFT JOIN gate g USING (sequence) WHERE g.time >= {T2}": {2, 30},
     f"FROM gate WHERE time >= {T2} OR n = 0": ALL,
+    f"FROM gate WHERE time >= {T2} + to_seconds(0 * len(json_serialize_plan('FROM x')))": ALL,
     f"FROM gate WHERE NOT time < {T2} OR minute(time) = 0": ALL,
     "FROM gate WHERE time >= (SELECT max(time) FROM other)": ALL,
     f"FROM gate a, gate b WHERE a.time >= {T2}": ALL,

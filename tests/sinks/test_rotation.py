@@ -1,5 +1,6 @@
 """A results file is rotated by size or age, and only then is anything deleted."""
 
+import errno
 import os
 import time
 
@@ -74,6 +75,20 @@ def test_the_age_counts_from_the_first_record_across_restarts(tmp_path, record):
     assert not rotated_files(path)
     write(path, [record(2)], Rotation(max_age_ns=hour_ns))
     assert (sequences(path), len(lines(path))) == ([0, 1, 2], 1)
+
+
+def test_a_file_that_cannot_be_renamed_still_gets_its_records(
+    tmp_path, record, monkeypatch, caplog
+):
+    def refuse(file):
+        raise OSError(errno.EBUSY, "Device or resource busy")  # as a file that is a mount point
+
+    monkeypatch.setattr("edgesdk.sinks.jsonl.rotate", refuse)
+    path = tmp_path / "results.jsonl"
+    for number in range(2):
+        write(path, [record(number)], Rotation(max_bytes=1))
+    assert sequences(path) == [0, 1]
+    assert "cannot be rotated" in caplog.text
 
 
 def test_a_full_disk_after_copytruncate_leaves_no_hole(small_disk, record):
