@@ -60,24 +60,23 @@ struct witness {
     uint64_t frames;
 };
 
+/* Leaves the witness detached if the ring is moving. A writer that is killed in the middle of a
+ * move leaves it so until the next writer starts. */
 static void reattach(struct witness *witness)
 {
     edge_ring_reader_close(witness->reader);
     witness->reader = NULL;
-    uint64_t give_up = now_ns() + UINT64_C(5000000000);
-    int error;
-    do {
-        error = edge_ring_open(&witness->reader, ring_name, 0, NULL, 0);
-        CHECK(now_ns() < give_up);
-    } while (error == -ENOENT);
-    CHECK_EQ(error, 0);
-    CHECK_EQ(edge_ring_skip(witness->reader, witness->sequence), 0);
+    int error = edge_ring_open(&witness->reader, ring_name, 0, NULL, 0);
+    if (error != -ENOENT) {
+        CHECK_EQ(error, 0);
+        CHECK_EQ(edge_ring_skip(witness->reader, witness->sequence), 0);
+    }
 }
 
 static void look(struct witness *witness, enum edge_take mode)
 {
     edge_frame frames[4];
-    int n = edge_ring_take(witness->reader, mode, frames, 4);
+    int n = witness->reader == NULL ? -ESTALE : edge_ring_take(witness->reader, mode, frames, 4);
     if (n == -ESTALE) {
         reattach(witness);
         return;
@@ -106,10 +105,6 @@ static void killed_writers_leave_no_torn_frame_and_the_next_takes_over(int kills
         if (child == 0) {
             publish_for_ever((uint64_t)i * 1000003);
         }
-        if (next.reader == NULL) {
-            reattach(&next);
-            reattach(&latest);
-        }
         /* Half are killed while they come to write, half once they do. */
         uint32_t before = next.epoch;
         uint64_t give_up = now_ns() + UINT64_C(10000000000);
@@ -127,11 +122,13 @@ static void killed_writers_leave_no_torn_frame_and_the_next_takes_over(int kills
             look(&next, EDGE_TAKE_NEXT);
             look(&latest, EDGE_TAKE_LATEST);
         }
-        edge_ring_info info;
-        CHECK_EQ(edge_ring_get_info(next.reader, &info), 0);
-        CHECK_EQ(info.writer, 0);
-        CHECK(info.epoch >= epoch);
-        epoch = info.epoch;
+        if (next.reader != NULL) {
+            edge_ring_info info;
+            CHECK_EQ(edge_ring_get_info(next.reader, &info), 0);
+            CHECK_EQ(info.writer, 0);
+            CHECK(info.epoch >= epoch);
+            epoch = info.epoch;
+        }
     }
     CHECK(next.epoch >= (uint32_t)kills / 2);
     CHECK(next.frames >= (uint64_t)kills / 2);
