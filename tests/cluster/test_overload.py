@@ -47,8 +47,9 @@ def test_the_peer_holds_a_long_queue_and_the_reservations_are_kept(cluster):
 
 def test_status_and_metrics_say_why_a_frozen_peer_is_idle(cluster, monitoring, in_process):
     nvr, desktop = cluster.agents.values()
-    wait_for(lambda: groups_at(desktop) > 8, "the peer has a long queue")
+    # Counted first: on a busy machine, the queue can be given up while a status is fetched.
     retried = wait_for(nvr.status)["groups"]["retried"]
+    wait_for(lambda: groups_at(desktop) > 8, "the peer has a long queue")
     desktop.signal(signal.SIGSTOP)
     try:
         wait_for(lambda: nvr.status().get("groups", {}).get("retried", 0) > retried, "a failure")
