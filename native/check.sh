@@ -26,6 +26,7 @@ tested() {
     cmake --build "$build/$name" --parallel "$(nproc)" | grep -iE 'warning|error' || true
     cmake --build "$build/$name" >/dev/null
     echo "== $name"
+    rm -f "$build/$name/Testing/Temporary/LastTestsFailed.log" # ctest keeps that of an earlier run
     (cd "$build/$name" && ctest --output-on-failure -R "${TESTS:-.}" | tail -n 25)
     (cd "$build/$name" && ctest -N -R "${TESTS:-.}" | grep -q 'Total Tests: [1-9]')
     ! grep -q . "$build/$name/Testing/Temporary/LastTestsFailed.log" 2>/dev/null
