@@ -24,7 +24,7 @@ def crash(request):
     os.abort()
 
 def hang(request):
-    time.sleep(1000)
+    time.sleep(1000)  # until the time limit kills it
 """
 
 

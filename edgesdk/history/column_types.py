@@ -83,11 +83,13 @@ def type_of_output(value: Any) -> ColumnType:
     kind = value.get("type")
     declared = BUILT_IN.get(kind) if type(kind) is str else None
     if declared is None:
-        return _struct({name: _scalar_type(one) for name, one in value.items()}, "")
+        return _struct({name: _scalar_type(field_value) for name, field_value in value.items()}, "")
     fields = dict(declared.fields)
-    for name, one in value.items():
+    for name, field_value in value.items():
         if name != "type":
-            fields[name] = _widened(fields[name], one) if name in fields else _scalar_type(one)
+            fields[name] = (
+                _widened(fields[name], field_value) if name in fields else _scalar_type(field_value)
+            )
     return _struct(fields, kind)
 
 
@@ -105,14 +107,14 @@ def _widened(declared: ColumnType, value: Any) -> ColumnType:
         return declared
     if isinstance(declared, ListType) and type(value) is list:
         item = declared.item
-        for one in value:
-            item = _widened(item, one)
+        for element in value:
+            item = _widened(item, element)
         return declared if item is declared.item else ListType(item)
     if isinstance(declared, StructType) and type(value) is dict:
         changed = {}
-        for name, one in value.items():
+        for name, element in value.items():
             before = declared.fields.get(name)
-            after = _widened(before or ("VARCHAR" if name == "identity" else JSON), one)
+            after = _widened(before or ("VARCHAR" if name == "identity" else JSON), element)
             if after is not before:
                 changed[name] = after
         return _struct(declared.fields | changed, "") if changed else declared
@@ -135,8 +137,8 @@ def common_type(first: ColumnType, second: ColumnType) -> ColumnType:
         return second
     if isinstance(first, StructType) and isinstance(second, StructType):
         fields = dict(first.fields)
-        for name, one in second.fields.items():
-            fields[name] = common_type(fields.get(name), one)
+        for name, field_type in second.fields.items():
+            fields[name] = common_type(fields.get(name), field_type)
         kinds = {first.kind, second.kind} - {None}
         if len(kinds) > 1:
             fields["type"] = common_type(fields.get("type"), "VARCHAR")
@@ -154,8 +156,8 @@ def extended_type(own: ColumnType, other: ColumnType) -> ColumnType:
         return ListType(extended_type(own.item, other.item))
     if isinstance(own, StructType) and isinstance(other, StructType):
         fields = dict(own.fields)
-        for name, one in other.fields.items():
-            fields[name] = extended_type(fields.get(name), one)
+        for name, field_type in other.fields.items():
+            fields[name] = extended_type(fields.get(name), field_type)
         extended = _struct(fields, own.kind)
         return own if extended == JSON else extended
     return other if own is None else own
@@ -166,7 +168,10 @@ def sql_type(column: ColumnType, wide: str = WIDE_INTEGER) -> str:
     if isinstance(column, ListType):
         return f"{sql_type(column.item, wide)}[]"
     if isinstance(column, StructType):
-        fields = (f"{sql_name(name)} {sql_type(one, wide)}" for name, one in column.fields.items())
+        fields = (
+            f"{sql_name(name)} {sql_type(field_type, wide)}"
+            for name, field_type in column.fields.items()
+        )
         return f"STRUCT({', '.join(fields)})" if column.fields else JSON
     return wide if column == WIDE_INTEGER else column or NO_VALUE
 
@@ -182,12 +187,12 @@ def converted(value: str, source: ColumnType, target: ColumnType, depth: int = 0
         return f"[{converted(item, source.item, target.item, depth + 1)} FOR {item} IN {value}]"
     if isinstance(source, StructType) and isinstance(target, StructType):
         fields = {}
-        for name, one in target.fields.items():
+        for name, field_type in target.fields.items():
             if name == "type" and source.kind:
-                fields[name] = converted(sql_text(source.kind), "VARCHAR", one)
+                fields[name] = converted(sql_text(source.kind), "VARCHAR", field_type)
             else:
                 field = f"struct_extract({value}, {sql_text(name)})"
-                fields[name] = converted(field, source.fields.get(name), one, depth)
+                fields[name] = converted(field, source.fields.get(name), field_type, depth)
         return _struct_literal(value, fields)
     if target == JSON and isinstance(source, StructType) and source.kind:
         value = converted(value, source, StructType({"type": "VARCHAR", **source.fields}), depth)
@@ -199,8 +204,8 @@ def with_untyped_nulls(value: str, column: ColumnType) -> str:
     with text as well as with a number."""
     if isinstance(column, StructType) and None in column.fields.values():
         fields = {
-            name: with_untyped_nulls(f"struct_extract({value}, {sql_text(name)})", one)
-            for name, one in column.fields.items()
+            name: with_untyped_nulls(f"struct_extract({value}, {sql_text(name)})", field_type)
+            for name, field_type in column.fields.items()
         }
         return _struct_literal(value, fields)
     return "NULL" if column is None else value

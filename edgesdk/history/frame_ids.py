@@ -15,12 +15,12 @@ _SAME_CLOCK_NS = 30_000_000_000
 
 
 def live_incarnations(
-    hours: Sequence[NDArray[np.void]], known: Mapping[int, int]
+    hours: Sequence[NDArray[np.void]], incarnation_at: Mapping[int, int]
 ) -> NDArray[np.uint64]:
     """Returns the incarnation that each row had live, so that no two have the same id.
 
     *hours* are indexes that are not empty, with rows of FRAME_ROW in the order of recording.
-    *known* has the incarnations of some frames, by capture time. Pure.
+    *incarnation_at* has the incarnations of some frames, by capture time. Pure.
     """
     indexed, sequence, mono_ns, utc_ns = (
         np.concatenate([rows[name] for rows in hours])
@@ -35,8 +35,8 @@ def live_incarnations(
         if abs(utc_ns[at] - mono_ns[at] - utc_ns[at - 1] + mono_ns[at - 1]) > _SAME_CLOCK_NS:
             restarts[at - 1] = False
     restored: NDArray[np.uint64] = indexed.copy()
-    for at in np.flatnonzero(np.isin(utc_ns, list(known))):
-        restored[at] = max(int(indexed[at]), known[int(utc_ns[at])])
+    for at in np.flatnonzero(np.isin(utc_ns, list(incarnation_at))):
+        restored[at] = max(int(indexed[at]), incarnation_at[int(utc_ns[at])])
     if restarts.any() or (restored != indexed).any():
         previous = 0
         for run in np.split(restored, np.flatnonzero(restarts | ~is_same) + 1):

@@ -69,15 +69,15 @@ def line_types(file: str, *, remember: bool = False) -> LineTypes:
     """
     with open(file, "rb") as stream:
         types = (_remembered(stream) if remember else None) or LineTypes()
-        known = types.size
-        stream.seek(known)
+        remembered_size = types.size
+        stream.seek(remembered_size)
         previous: dict[tuple[str, str], msgspec.Raw] = {}
         for line in stream:
             _add_line(types, line, previous)
             types.longest = max(types.longest, len(line))
             if line.endswith(b"\n"):  # else it may still be written
                 types.size += len(line)
-        if remember and types.size > known:
+        if remember and types.size > remembered_size:
             types.check = _check(stream, types.size)
             with suppress(OSError):
                 os.setxattr(stream.fileno(), _ATTRIBUTE, msgspec.json.encode(types))
@@ -100,7 +100,7 @@ def _decode_line(line: bytes) -> _Line:
     except msgspec.DecodeError:
         record = decode_json(line)
         if isinstance(record, dict) and isinstance(outputs := record.get("outputs"), dict):
-            encoded = {name: msgspec.Raw(json.dumps(one)) for name, one in outputs.items()}
+            encoded = {name: msgspec.Raw(json.dumps(output)) for name, output in outputs.items()}
             return _Line(msgspec.convert(record.get("app"), str), encoded)
         raise
 

@@ -50,14 +50,14 @@ def kept_applications(config: Config) -> list[str]:
     return addresses
 
 
-def history_root(config: Config, given: Path | None = None) -> Path:
-    """Returns the history folder: *given*, the one in *config*, or the last one used on this
+def history_root(config: Config, folder: Path | None = None) -> Path:
+    """Returns the history folder: *folder*, the one in *config*, or the last one used on this
     machine.
 
     Raises UsageError if there is none, and HistoryError if it has a newer format.
     """
-    if given is not None or config.history is not None:
-        root = given or Path(config.history.path if config.history else "")
+    if folder is not None or config.history is not None:
+        root = folder or Path(config.history.path if config.history else "")
     else:
         note = read_note(config)
         if note is None:

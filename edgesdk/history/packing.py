@@ -179,7 +179,10 @@ def _verify(
             and _holds(stored, record_type, record | {"time": record["captured"]["utc_ns"] // 1000})
             and isinstance(values, dict)
             and values.keys() <= outputs.keys()
-            and all(_holds(stored_outputs[n], one, values.get(n)) for n, one in outputs.items())
+            and all(
+                _holds(stored_outputs[n], output_type, values.get(n))
+                for n, output_type in outputs.items()
+            )
         )
         if not is_equal:
             raise ValueError(f"record {number} differs in the packed file")
@@ -193,7 +196,7 @@ def _holds(stored: Any, column: ColumnType, value: Any) -> bool:
         if not isinstance(value, list) or len(stored) != len(value):
             return False
         return (stored == value and isinstance(column.item, str) and column.item != JSON) or all(
-            _holds(one, column.item, own) for one, own in zip(stored, value, strict=True)
+            _holds(part, column.item, own) for part, own in zip(stored, value, strict=True)
         )
     if isinstance(column, StructType) and column.fields:
         if not isinstance(value, dict):
@@ -201,7 +204,7 @@ def _holds(stored: Any, column: ColumnType, value: Any) -> bool:
         implied = {"type": column.kind} if column.kind else {}
         if {name: value[name] for name in value.keys() - column.fields.keys()} != implied:
             return False
-        return all(_holds(stored[n], one, value.get(n)) for n, one in column.fields.items())
+        return all(_holds(stored[n], part, value.get(n)) for n, part in column.fields.items())
     if column == JSON or isinstance(column, StructType):
         stored = decode_json(stored)
     # NaN differs from itself, but its text does not.

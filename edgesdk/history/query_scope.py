@@ -22,8 +22,8 @@ Hours = frozenset[int] | None
 _Node = dict[str, Any]
 _IsTime = Callable[[_Node], bool]
 
-_AT_LEAST, _AT_MOST = "COMPARE_GREATERTHANOREQUALTO", "COMPARE_LESSTHANOREQUALTO"
-_ORDERINGS = {_AT_LEAST, _AT_MOST, "COMPARE_GREATERTHAN", "COMPARE_LESSTHAN"}
+_GREATER_OR_EQUAL, _LESS_OR_EQUAL = "COMPARE_GREATERTHANOREQUALTO", "COMPARE_LESSTHANOREQUALTO"
+_ORDERINGS = {_GREATER_OR_EQUAL, _LESS_OR_EQUAL, "COMPARE_GREATERTHAN", "COMPARE_LESSTHAN"}
 _MONOTONIC = {"+", "-", "date_trunc", "datetrunc", "time_bucket", "timezone", "year"}
 _MONOTONIC |= {"epoch", "epoch_ms", "epoch_us", "epoch_ns"}
 # Of the time itself, these are constant within a quarter of an hour, in every time zone.
@@ -207,8 +207,8 @@ class _Conditions:
             return self._compare(kind, condition["left"], condition["right"], is_time)
         else:
             return None
-        at_least = self._compare(_AT_LEAST, value, lower, is_time)
-        return both(at_least, self._compare(_AT_MOST, value, upper, is_time))
+        above_lower = self._compare(_GREATER_OR_EQUAL, value, lower, is_time)
+        return both(above_lower, self._compare(_LESS_OR_EQUAL, value, upper, is_time))
 
     def _compare(self, kind: str, left: _Node, right: _Node, is_time: _IsTime) -> Hours:
         import duckdb
@@ -246,7 +246,9 @@ def _is_monotonic(node: _Node, is_time: _IsTime) -> bool:
         return is_moment and _is_monotonic(node["child"], is_time)
     if node["class"] == "FUNCTION":
         # DuckDB 2 has arguments where 1 has children.
-        operands = node.get("children") or [one["expression"] for one in node.get("arguments", ())]
+        operands = node.get("children") or [
+            argument["expression"] for argument in node.get("arguments", ())
+        ]
         if _function(node) in _CALENDAR_PARTS:
             return len(operands) == 1 and is_time(operands[0])
         return _function(node) in _MONOTONIC and _has_one_monotonic(operands, is_time)

@@ -115,7 +115,7 @@ class ResultCatalog:
                 yield from ((app, file) for app in self._line_types(file).apps)
         days = self.days.keys()
         for day_ns in sorted(days if hours is None else days & {h - h % DAY_NS for h in hours}):
-            folders = (one for day in self.days[day_ns] for one in hours_of(day_ns, day))
+            folders = (hour for day in self.days[day_ns] for hour in hours_of(day_ns, day))
             for hour_ns, folder in sorted(folders):
                 if hours is None or hour_ns in hours:
                     if folder not in self._hours:

@@ -106,7 +106,9 @@ def read_metadata(database: DuckDBPyConnection, file: str) -> PackedMetadata:
 
 def _column_type(duckdb_type: Any) -> ColumnType:
     if duckdb_type.id == "struct":
-        return StructType({name: _column_type(one) for name, one in duckdb_type.children}, None)
+        return StructType(
+            {name: _column_type(column_type) for name, column_type in duckdb_type.children}, None
+        )
     if duckdb_type.id == "list":
         return ListType(_column_type(duckdb_type.children[0][1]))
     name = str(duckdb_type)
@@ -141,8 +143,8 @@ def select_lines(
         values = {name: f"struct_extract(outputs, {sql_text(name)})" for name in outputs}
     else:  # these names cannot be the fields of a struct
         outputs_type, values = "MAP(VARCHAR, JSON)", {}
-        for name, one in outputs.items():
-            structure = sql_text(msgspec.json.encode(sql_type(one)).decode())
+        for name, column_type in outputs.items():
+            structure = sql_text(msgspec.json.encode(sql_type(column_type)).decode())
             values[name] = f"json_transform(outputs[{sql_text(name)}], {structure})"
     columns = {"app": "VARCHAR", "captured": sql_type(CAPTURED), "outputs": outputs_type}
     columns |= LEADING | TRAILING | dict.fromkeys(other_fields or (), JSON)
@@ -150,7 +152,9 @@ def select_lines(
     if other_fields is not None:
         fields = ", ".join(f"{n} := {n}" for n in map(sql_name, ["captured", *other_fields]))
         selected += f", struct_pack({fields}) AS {sql_name(OTHER_FIELDS)}"
-    types = ", ".join(f"{sql_text(name)}: {sql_text(one)}" for name, one in columns.items())
+    types = ", ".join(
+        f"{sql_text(name)}: {sql_text(column_type)}" for name, column_type in columns.items()
+    )
     return (
         f"SELECT {selected} FROM read_json([{', '.join(map(sql_text, files))}], "
         f"format='newline_delimited', columns={{{types}}}, hive_partitioning=false, "
@@ -190,10 +194,14 @@ def union_all(selects: Sequence[str]) -> str:
 
 def select_list(values: Mapping[str, str], time: str = "time") -> str:
     """Returns the columns of a table, with *values* as the expressions of its outputs."""
-    outputs = [f"{values[name]} AS {sql_name(one)}" for name, one in column_names(values).items()]
+    outputs = [
+        f"{values[name]} AS {sql_name(column)}" for name, column in column_names(values).items()
+    ]
     return ", ".join([time, *LEADING, *outputs, *TRAILING])
 
 
 _NO_ROWS = "SELECT NULL::TIMESTAMPTZ AS time, {} WHERE false".format(
-    ", ".join(f"NULL::{one} AS {name}" for name, one in (LEADING | TRAILING).items())
+    ", ".join(
+        f"NULL::{column_type} AS {name}" for name, column_type in (LEADING | TRAILING).items()
+    )
 )

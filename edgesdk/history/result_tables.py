@@ -31,7 +31,7 @@ from edgesdk.history.result_sql import column_names, connect, select_table, unio
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-# A table or column that the queried hours lack is looked for in so many of the latest days.
+# The numbers of recent days searched, in turn, for a table or column that the queried hours lack.
 _SEARCHED_DAYS = (0, 2, 32, None)
 _ATTEMPTS = 3  # packing and retention may delete a file that a query has listed
 _MAX_NOTES = 10

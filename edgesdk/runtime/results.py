@@ -460,7 +460,7 @@ class ResultStore:
         outboxes = [sink.outbox for sink in self.sinks.opened() if sink.is_durable]
         until = time.monotonic() + _RECOVER_S
         while any(one.settled() < one.added for one in outboxes) and time.monotonic() < until:
-            time.sleep(0.01)
+            time.sleep(0.01)  # outboxes signal new records, not that they have left memory
 
     def open_declared(self, plan: ExecutionPlan) -> list[Sink]:
         """Returns the sinks that *plan* declares, in its order. Raises SinkError, UsageError."""
