@@ -88,6 +88,12 @@ def confirm(page, answer="Delete"):
     page.get_by_role("alertdialog").get_by_role("button", name=answer).click()
 
 
+def choose_file(field, file):
+    # Unlike a user, set_input_files acts on a field that the page's script has not yet shown.
+    expect(field).to_be_visible()
+    field.set_input_files(file)
+
+
 def test_import_with_preview(page, portal, images):  # noqa: F811
     sign_in(page, portal)
     page.get_by_role("link", name="Import a camera list").click()
@@ -98,7 +104,7 @@ def test_import_with_preview(page, portal, images):  # noqa: F811
         f"K2;Świętokrzyska;{images.url}/2.jpg?key=hunter2;;\r\nK3;Żoliborz;;52,27;20,98\r\n"
     )
     file = {"name": "kamery (1).csv", "mimeType": "text/csv", "buffer": text.encode("cp1250")}
-    page.locator("#source [name=file]").set_input_files(file)
+    choose_file(page.locator("#source [name=file]"), file)
     expect(page.get_by_label("Name of the list")).to_have_value("kamery")
     page.get_by_label("Name of the list").press("Enter")
     preview, rows = page.locator("#preview"), page.locator("#preview tbody")
@@ -217,7 +223,7 @@ def test_script_job_log_and_downloads(page, tabs, site):
     sign_in(page, site, "author")
     page.get_by_role("link", name="Settings").click()
     file = {"name": "edges (1).py", "mimeType": "text/x-python", "buffer": SCRIPT}
-    page.get_by_label("Script").set_input_files(file)
+    choose_file(page.get_by_label("Script"), file)
     page.get_by_role("button", name="Upload").click()
     expect(page.locator("#told")).to_contain_text("Edges 1 is now available")
     page.get_by_role("link", name="Cameras").click()
