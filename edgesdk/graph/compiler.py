@@ -246,7 +246,7 @@ class _Adding:
         custom = node.custom
         version: int | str = version_of(node.kind, node.params)
         if custom is not None:
-            version = f"{custom.version} {custom.source}"
+            version = f"{custom.version} {custom.source}{custom.identity.instance}"
         identity = operator_id(
             name=node.kind if custom is None else f"custom {custom.name}",
             version=version,

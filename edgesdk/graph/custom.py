@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import inspect
-import textwrap
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -22,13 +20,15 @@ from typing import (
     overload,
 )
 
-import msgspec
 import numpy as np
 
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.place import Place, deployed_version, mistake, said_by
+from edgesdk.graph.source_digest import NotHashable as NotHashable
+from edgesdk.graph.source_digest import SourceIdentity, identify_source
+from edgesdk.graph.source_digest import source_digest as source_digest
 from edgesdk.values import (
     Classification,
     Detections,
@@ -73,7 +73,7 @@ class Operator(Generic[V, W]):
         stateful: bool,
         state: Callable[[], Any] | None,
     ) -> None:
-        self.function = function
+        self.function = self.__wrapped__ = function
         self.name: str = function.__name__
         self.__name__ = self.name
         self.__doc__ = function.__doc__
@@ -91,15 +91,10 @@ class Operator(Generic[V, W]):
         return f"<operator {self.name} version {self.version} at {self.place}>"
 
     @cached_property
-    def source(self) -> str:
-        """Returns the digest of the operator's source, see
-        :func:`edgesdk.graph.custom.source_digest`."""
+    def identity(self) -> SourceIdentity:
+        """Identifies its source and what it reads, as they are when this is first called."""
         try:
-            digest, state = source_digest(self.function), self.state
-            theirs = self.function.__module__
-            if isinstance(state, (FunctionType, type)) and state.__module__ == theirs:
-                digest += source_digest(state)
-            return digest + deployed_version(self.place.file)
+            identity = identify_source(self.function, self.state)
         except NotHashable as error:
             raise mistake(
                 self.name,
@@ -107,6 +102,12 @@ class Operator(Generic[V, W]):
                 "be ambiguous; pass it to apply as a parameter",
                 self.place,
             ) from None
+        return identity._replace(digest=identity.digest + deployed_version(self.place.file))
+
+    @property
+    def source(self) -> str:
+        """Returns the digest of the operator's source and of the data that it reads."""
+        return self.identity.digest
 
     @cached_property
     def _step(self) -> Any:
@@ -394,107 +395,3 @@ if TYPE_CHECKING:
         def __call__(
             self, function: Callable[Concatenate[Any, V, ...], W], /
         ) -> Operator[V, W]: ...
-
-
-_PLAIN = (type(None), bool, int, float, str, bytes)
-_MOST_PIECES = 1000
-
-
-class NotHashable(Exception):
-    """Reports a dependency of a function that cannot be hashed, by name and type."""
-
-
-def source_digest(subject: FunctionType | type[Any]) -> str:
-    """Returns the hex SHA-256 of the source of *subject* and its dependencies in the same module.
-
-    The dependencies are the functions and classes that it uses, directly or indirectly, module
-    constants (numbers, strings and tuples of them) and closure variables. Other modules are not
-    followed; the operator's version covers them. The same source has the same digest in every
-    process and on every machine.
-
-    Raises NotHashable if a closure variable is neither plain data nor a function.
-    """
-    pieces: dict[str, Any] = {}
-    _collect(subject, subject.__module__, pieces)
-    text = msgspec.msgpack.encode(pieces, order="deterministic")
-    return hashlib.sha256(text).hexdigest()
-
-
-def _collect(subject: FunctionType | type[Any], module: str, pieces: dict[str, Any]) -> None:
-    key = f"def {subject.__qualname__}"
-    if key in pieces or len(pieces) > _MOST_PIECES:
-        return
-    pieces[key] = _text_of(subject)
-    for function in _functions_of(subject):
-        for name in sorted(_names_of(function.__code__)):
-            if name in function.__globals__:
-                _add(name, function.__globals__[name], module, pieces)
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        for name, cell in cells:
-            if name == "__class__":
-                continue
-            try:
-                value = cell.cell_contents
-            except ValueError:  # not yet assigned
-                continue
-            if not _add(f"{key} {name}", value, module, pieces):
-                raise NotHashable(f"{name!r}, a {type(value).__name__}")
-
-
-def _add(name: str, value: object, module: str, pieces: dict[str, Any]) -> bool:
-    """Returns whether *value*'s content is covered, here or by the operator's version."""
-    wrapped = value.function if isinstance(value, Operator) else value
-    if isinstance(wrapped, (FunctionType, type)):
-        if wrapped.__module__ == module:
-            _collect(wrapped, module, pieces)
-        return True
-    if _is_plain(value):
-        pieces[name] = value
-        return True
-    return isinstance(value, ModuleType)
-
-
-def _is_plain(value: object) -> bool:
-    return type(value) in _PLAIN or (isinstance(value, tuple) and all(map(_is_plain, value)))
-
-
-def _functions_of(subject: FunctionType | type[Any]) -> list[FunctionType]:
-    if isinstance(subject, FunctionType):
-        return [subject]
-    found = []
-    for member in vars(subject).values():
-        inner = inspect.unwrap(getattr(member, "__func__", getattr(member, "fget", member)))
-        if isinstance(inner, FunctionType):
-            found.append(inner)
-    return found
-
-
-def _names_of(code: CodeType) -> set[str]:
-    found = set(code.co_names)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            found |= _names_of(constant)
-    return found
-
-
-def _text_of(subject: FunctionType | type[Any]) -> str:
-    try:
-        text = textwrap.dedent(inspect.getsource(subject))
-    except (OSError, TypeError, IndentationError):
-        return "bytecode " + hashlib.sha256(_bytecode(subject)).hexdigest()
-    return "\n".join(line.rstrip() for line in text.splitlines())
-
-
-def _bytecode(subject: FunctionType | type[Any]) -> bytes:
-    parts = [
-        repr((f.__code__.co_code, f.__code__.co_names, _constants(f.__code__)))
-        for f in _functions_of(subject)
-    ]
-    return "\n".join(parts).encode()
-
-
-def _constants(code: CodeType) -> list[object]:
-    return [
-        (c.co_code, c.co_names, _constants(c)) if isinstance(c, CodeType) else c
-        for c in code.co_consts
-    ]

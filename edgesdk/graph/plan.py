@@ -118,6 +118,12 @@ class PlannedOperator:
         return self.kind == "appearance"
 
     @property
+    def unhashed(self) -> tuple[str, ...]:
+        """Describes what a custom operator reads that cannot be hashed. If there is anything, its
+        id holds in this process only."""
+        return () if self.custom is None else self.custom.identity.unhashed
+
+    @property
     def name(self) -> str:
         """Returns the operator's kind, or the name of a custom operator."""
         return self.kind if self.custom is None else self.custom.name

@@ -51,6 +51,7 @@ def as_document(plan: ExecutionPlan) -> dict[str, Any]:
             "card_digest": p.card_digest,
             "applications": sorted(p.applications),
             "shared": len(p.applications) > 1,
+            "unhashed": list(p.unhashed),
             "places": [str(place) for place in p.places],
         }
         for p in plan.operators
@@ -164,6 +165,8 @@ def _line(plan: ExecutionPlan, p: PlannedOperator) -> str:
         parts.append("SHARED by " + ", ".join(sorted(p.applications)))
     else:
         parts.append(next(iter(p.applications)))
+    if p.unhashed:
+        parts.append(f"LOCAL: reads {'; '.join(p.unhashed)}")
     named = [
         f"{app}.{name}"
         for (app, camera), outputs in plan.outputs.items()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import linecache
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, NamedTuple
 
@@ -11,6 +13,7 @@ from edgesdk.graph.application import Application, BuiltApplication, DeclaredOut
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
 from edgesdk.graph.place import Place
+from edgesdk.graph.source_digest import SourceIdentity
 from edgesdk.isolation.values import pack_data, unpack_data
 from edgesdk.sinks import RecordWriter
 
@@ -51,7 +54,8 @@ class DescribedOperator(msgspec.Struct, frozen=True):
 
     name: str
     version: int
-    source: str
+    identity: SourceIdentity
+    file_digest: str
     stateful: bool
     place: Place
     announced: str
@@ -169,8 +173,20 @@ def _operator(custom: Operator[Any, Any], inputs: int) -> DescribedOperator:
     announced = "" if custom.announced is None else custom.announced.__name__
     views = tuple(map(custom.takes_view, range(inputs)))
     return DescribedOperator(
-        custom.name, custom.version, custom.source, custom.stateful, custom.place, announced, views
+        custom.name,
+        custom.version,
+        custom.identity,
+        file_digest(custom),
+        custom.stateful,
+        custom.place,
+        announced,
+        views,
     )
+
+
+def file_digest(custom: Operator[Any, Any]) -> str:
+    """Returns the SHA-256 of the file that defines an operator."""
+    return hashlib.sha256("".join(linecache.getlines(custom.place.file)).encode()).hexdigest()
 
 
 def _writer(sink: DeclaredSink, address: CodeAddress) -> DescribedWriter | None:

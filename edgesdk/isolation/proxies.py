@@ -45,7 +45,8 @@ class WorkerOperator(OperatorProxy):
         self.address = address
         self.name = self.__name__ = described.name
         self.version = described.version
-        self.source = described.source
+        self.identity = described.identity
+        self.file_digest = described.file_digest
         self.stateful = described.stateful
         self.place = described.place
         self._described = described
@@ -146,7 +147,8 @@ class WorkerStep:
             worker = self.supervisor.worker()
             if worker is not self._worker:
                 operator = self._operator
-                self._call(worker, "start", operator.address, operator.source, self._params)
+                code = operator.source, operator.file_digest
+                self._call(worker, "start", operator.address, *code, self._params)
                 worker.release_with(self, self._number)
                 self._worker, self._is_first = worker, True
             before, self._predecessor = self._predecessor, None

@@ -117,13 +117,17 @@ class _Code:
             self._described.add(request)
             return described
 
-    def start(self, step: int, address: CodeAddress, source: str, params: dict[str, Any]) -> None:
+    def start(
+        self, step: int, address: CodeAddress, source: str, file_digest: str, params: dict[str, Any]
+    ) -> None:
         nodes = graphs.nodes_of(self._graph(address.build))[address.position :]
-        if not nodes or nodes[0].custom is None or nodes[0].custom.source != source:
+        custom = nodes[0].custom if nodes else None
+        # An unchanged file may compute other data in a restarted worker, such as random colours.
+        if not custom or (custom.source != source and graphs.file_digest(custom) != file_digest):
             raise GraphError(_CHANGED)
         if address.build not in self._described:  # a camera was added after this worker started
             self.build(address.build)
-        self.kept[step] = CustomStep(nodes[0].custom, params)
+        self.kept[step] = CustomStep(custom, params)
 
     def step(self, step: int, info: tuple[Any, ...], *values: Any) -> PackedValue:
         value = self.kept[step].step(*values, FrameInfo(*info))

@@ -197,6 +197,9 @@ class OperatorRegistry:
         wanted = {o.id: o for plan in plans for o in plan.operators if placeable(o)}
         for planned in wanted.values():
             if planned.id not in self._operators:
+                if planned.unhashed:
+                    reads = "; ".join(planned.unhashed)
+                    log.info("%s runs on this node only, because it reads %s", planned.name, reads)
                 app = thread_of(planned)
                 operator = RemoteOperator(planned, app, partial(self._operator_runner.run, app))
                 try:

@@ -260,5 +260,6 @@ def test_what_an_operator_closes_over_is_part_of_it(compiled: Callable[..., Exec
 
     assert applied(3) == applied(3)
     assert applied(3) != applied(4)
-    with pytest.raises(edge.GraphError, match=r"few: its code captures 'limit', a list"):
-        applied([3])
+    assert applied([3]) == applied([3]) != applied([4])
+    with pytest.raises(edge.GraphError, match=r"few: its code captures 'limit', a bytes_iterator"):
+        applied(iter(b"3"))

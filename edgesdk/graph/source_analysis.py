@@ -1,0 +1,213 @@
+"""Answers questions about Python source and bytecode, for operator ids."""
+
+from __future__ import annotations
+
+import ast
+import dis
+import importlib.util
+import linecache
+import os
+import sys
+import sysconfig
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from types import CodeType, ModuleType
+from typing import NamedTuple
+
+from edgesdk.graph.place import module_location
+
+_MUTATING_METHODS = frozenset(
+    {"add", "append", "appendleft", "clear", "discard", "extend", "fill", "insert", "pop"}
+    | {"popitem", "popleft", "put", "remove", "reverse", "rotate", "setdefault", "sort", "update"}
+)
+_CONSTRUCTORS = ("__init__", "__post_init__")
+# Library functions whose result depends on their arguments only.
+_PURE_CALLS = frozenset(
+    {"arange", "array", "asarray", "compile", "dict", "eye", "float", "float32", "float64"}
+    | {"frozenset", "full", "getStructuringElement", "int", "int32", "linspace", "list", "ones"}
+    | {"range", "set", "tuple", "uint8", "zeros"}
+)
+_Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+
+
+class Writes(NamedTuple):
+    """Holds the names that a file's functions change.
+
+    Attributes:
+        variables: Global and closure variables that are assigned, or whose content is changed.
+        attributes: Attributes of anything but ``self`` that are assigned, and any whose content
+            is changed.
+        classes: Classes with a method, other than a constructor, that changes ``self``.
+    """
+
+    variables: set[str]
+    attributes: set[str]
+    classes: set[str]
+
+
+def writes_in(file: str) -> Writes:
+    """Returns what the functions in *file* change by name. Changes through an alias are missed."""
+    return _writes("".join(linecache.getlines(file)))
+
+
+@lru_cache(maxsize=32)
+def _writes(text: str) -> Writes:
+    writes = Writes(set(), set(), set())
+    for node in ast.walk(_parse(text)):
+        if isinstance(node, _Function):
+            variables, attributes = _function_writes(node)
+            writes.variables.update(variables - _local_names(node))
+            writes.attributes.update(attributes)
+        elif isinstance(node, ast.ClassDef):
+            for method in node.body:
+                is_method = isinstance(method, ast.FunctionDef) and method.name not in _CONSTRUCTORS
+                if is_method and "self" in _function_writes(method)[0]:
+                    writes.classes.add(node.name)
+    return writes
+
+
+def _function_writes(function: ast.AST) -> tuple[set[str], set[str]]:
+    variables: set[str] = set()
+    attributes: set[str] = set()
+    for node in _own_nodes(function):
+        if isinstance(node, (ast.Global, ast.Nonlocal)):
+            assigned = _assigned_names(function)
+            variables.update(name for name in node.names if name in assigned)
+        elif isinstance(node, (ast.Attribute, ast.Subscript)):
+            is_stored = not isinstance(node.ctx, ast.Load)
+            if not is_stored and getattr(node, "attr", "") not in _MUTATING_METHODS:
+                continue
+            target = node.value
+            while isinstance(target, (ast.Attribute, ast.Subscript)):
+                if isinstance(target, ast.Attribute):
+                    attributes.add(target.attr)
+                target = target.value
+            root = target.id if isinstance(target, ast.Name) else ""
+            variables.add(root)
+            if is_stored and isinstance(node, ast.Attribute) and root != "self":
+                attributes.add(node.attr)
+    return variables, attributes
+
+
+def _own_nodes(function: ast.AST) -> Iterator[ast.AST]:
+    """Yields the nodes of a function, without those of the functions inside it."""
+    waiting = list(ast.iter_child_nodes(function))
+    while waiting:
+        node = waiting.pop()
+        yield node
+        if not isinstance(node, _Function):
+            waiting.extend(ast.iter_child_nodes(node))
+
+
+def _assigned_names(function: ast.AST) -> set[str]:
+    names = [node for node in _own_nodes(function) if isinstance(node, ast.Name)]
+    return {name.id for name in names if not isinstance(name.ctx, ast.Load)}
+
+
+def _local_names(function: ast.AST) -> set[str]:
+    names = _assigned_names(function)
+    for node in _own_nodes(function):
+        if isinstance(node, ast.arg):
+            names.add(node.arg)
+        elif isinstance(node, (ast.Global, ast.Nonlocal)):
+            names.difference_update(node.names)
+    return names
+
+
+def _parse(text: str) -> ast.Module:
+    try:
+        return ast.parse(text)
+    except (SyntaxError, ValueError):  # a notebook cell with magics, or a lambda's partial line
+        return ast.Module([], [])
+
+
+def initial_values(text: str) -> dict[str, ast.expr]:
+    """Returns the expressions of the class attributes, or of the defaults, in the source of a class
+    or function. Those of methods are named ``method.parameter``."""
+    expressions: dict[str, ast.expr] = {}
+    for definition in _parse(text).body[:1]:
+        expressions.update(_defaults(definition))
+        for statement in definition.body if isinstance(definition, ast.ClassDef) else ():
+            if isinstance(statement, ast.FunctionDef):
+                for name, default in _defaults(statement).items():
+                    expressions[f"{statement.name}.{name}"] = default
+            elif isinstance(statement, (ast.Assign, ast.AnnAssign)) and statement.value:
+                for target in _targets(statement):
+                    expressions.update(_unpacked(target, statement.value))
+    return expressions
+
+
+def _targets(statement: ast.Assign | ast.AnnAssign) -> list[ast.expr]:
+    return statement.targets if isinstance(statement, ast.Assign) else [statement.target]
+
+
+def _unpacked(target: ast.expr, value: ast.expr) -> dict[str, ast.expr]:
+    if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
+        pairs = zip(target.elts, value.elts, strict=False)
+        return {name.id: item for name, item in pairs if isinstance(name, ast.Name)}
+    return {target.id: value} if isinstance(target, ast.Name) else {}
+
+
+def _defaults(definition: ast.stmt) -> dict[str, ast.expr]:
+    if not isinstance(definition, ast.FunctionDef):
+        return {}
+    arguments = definition.args
+    positional = reversed(arguments.posonlyargs + arguments.args)
+    pairs = [
+        *zip(positional, reversed(arguments.defaults), strict=False),
+        *zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True),
+    ]
+    return {argument.arg: default for argument, default in pairs if default is not None}
+
+
+def constant_value(expression: ast.expr, names: Mapping[str, object]) -> object:
+    """Evaluates an expression of literals, *names*, and pure library calls such as ``np.ones``.
+
+    Raises ValueError if it is any other expression, or if it fails.
+    """
+    for node in ast.walk(expression):
+        if isinstance(node, ast.Call):
+            is_constant = getattr(node.func, "attr", getattr(node.func, "id", "")) in _PURE_CALLS
+        else:
+            is_constant = not isinstance(node, (ast.Subscript, ast.Lambda))
+        if not is_constant:
+            raise ValueError("the expression is not constant")
+    try:
+        code = compile(ast.Expression(expression), "<constant>", "eval")
+        return eval(code, dict(names))  # noqa: S307  # the user's own code, which has already run
+    except Exception as error:
+        raise ValueError(f"the expression is not constant: {error}") from None
+
+
+def names_in(code: CodeType, *instructions: str) -> set[str]:
+    """Returns the names that *code* and its nested functions use: as variables, attributes or
+    imports, or only as the arguments of the bytecode *instructions*."""
+    names = set(code.co_names)
+    if instructions:
+        names = {step.argval for step in dis.get_instructions(code) if step.opname in instructions}
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names |= names_in(constant, *instructions)
+    return names
+
+
+def is_library(module: ModuleType | str | None) -> bool:
+    """Returns whether a module, which need not be imported, is installed or part of Python."""
+    name = module.__name__ if isinstance(module, ModuleType) else module or "builtins"
+    package = name.partition(".")[0]
+    if package == "edgesdk":
+        return True
+    if package == "__main__" or package.startswith("edgesdk_app_"):
+        return False
+    if isinstance(module, ModuleType) or package in sys.modules:
+        location = module_location(
+            module if isinstance(module, ModuleType) else sys.modules[package]
+        )
+    else:
+        spec = importlib.util.find_spec(package)
+        folders = list(spec.submodule_search_locations or []) if spec else []
+        location = next(iter(folders), (spec.origin or "") if spec else "")
+    if not os.path.isabs(location):  # built in, frozen or missing
+        return True
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(location.split(os.sep))
+    return is_installed or location.startswith(sysconfig.get_path("stdlib") + os.sep)

@@ -1,0 +1,513 @@
+"""Hashes the code of a custom operator and everything that it reads.
+
+Operator ids are a stored format. So a value is added to the digest only if the hashed source does
+not already determine it, and the keys of the pieces must not change.
+"""
+
+from __future__ import annotations
+
+import ast
+import collections
+import dataclasses
+import datetime
+import enum
+import hashlib
+import inspect
+import logging
+import os
+import re
+import secrets
+import sys
+import textwrap
+import threading
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+from fractions import Fraction
+from functools import cached_property, partial
+from pathlib import PurePath
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import msgspec
+import numpy as np
+
+from edgesdk.graph.source_analysis import (
+    Writes,
+    constant_value,
+    initial_values,
+    is_library,
+    names_in,
+    writes_in,
+)
+
+_Code = FunctionType | type[Any]
+
+_MAX_DEFINITIONS = 1000
+_PLAIN = (type(None), bool, int, float, str, bytes)
+_HASHED_AS_TEXT = (int, complex, range, slice, PurePath, Decimal, Fraction, np.dtype)
+_TIMES = (datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo)
+_SEQUENCES = (list, tuple, collections.deque)
+_MAPPINGS = (dict, MappingProxyType, collections.OrderedDict, collections.Counter)
+_WITHOUT_EFFECT = (logging.Logger, type(threading.Lock()), type(threading.RLock()))
+# What Python itself puts into a class.
+_GENERATED = re.compile(r"_.*_|_abc_impl|_fields|_field_defaults|_is_(runtime_)?protocol")
+_NONCE = "__edgesdk_nonce__"
+# A file may be edited after its import; the id must describe the code that runs.
+_texts: WeakKeyDictionary[_Code, str] = WeakKeyDictionary()
+
+
+class NotHashable(Exception):
+    """Reports a dependency of a function that cannot be hashed, by name and type."""
+
+
+class SourceIdentity(NamedTuple):
+    """Identifies a custom operator's code.
+
+    Attributes:
+        digest: The hex SHA-256 of its source and of the data that it reads. It is the same in
+            every process and on every machine.
+        unhashed: What else it reads, such as ``'model', an InferenceSession``.
+        instance: Empty without *unhashed*. Otherwise it stands for those very objects, and is
+            different in every process.
+    """
+
+    digest: str
+    unhashed: tuple[str, ...]
+    instance: str
+
+
+def identify_source(subject: _Code, state: object = None) -> SourceIdentity:
+    """Identifies the operator *subject*, whose initial state is created by *state*.
+
+    It follows global and closure variables, defaults, class attributes, base classes and helper
+    functions, also into other modules. Installed libraries are not followed; the operator's version
+    covers them.
+
+    Raises NotHashable if one of the operator's own closure variables cannot be hashed.
+    """
+    walks = [_Walk(subject)]
+    if isinstance(state, (FunctionType, type)) and state.__module__ == subject.__module__:
+        walks.append(_Walk(state, has_parameters=False))
+    elif state is not None:
+        walks[0].add_state(state)
+    unhashed = {name: nonce for walk in walks for name, nonce in walk.unhashed.items()}
+    return SourceIdentity(
+        "".join(_sha256(walk.finish()) for walk in walks),
+        tuple(unhashed),
+        _sha256(unhashed) if unhashed else "",
+    )
+
+
+def source_digest(subject: _Code) -> str:
+    """Returns the digest of :func:`identify_source`."""
+    return identify_source(subject).digest
+
+
+class _Walk:
+    """Collects the pieces of a digest, by key.
+
+    With *has_parameters*, the subject's own defaults are left out: they are operator parameters.
+    """
+
+    def __init__(self, subject: _Code, *, has_parameters: bool = True) -> None:
+        self.unhashed: dict[str, str] = {}
+        self._pieces: dict[str, Any] = {}
+        self._keys: dict[_Code, str] = {}
+        self._names_by_key: dict[str, set[str]] = collections.defaultdict(set)
+        self._aliases: dict[str, str] = {}
+        self._modules: set[tuple[str, frozenset[str]]] = set()
+        self._writes = Writes(set(), set(), set())
+        self._module = subject.__module__
+        self._holders: set[int] = set()
+        self._subject_functions = list(_functions_of(subject).values())
+        self._namespace = next((function.__globals__ for function in self._subject_functions), {})
+        entry = subject if isinstance(subject, FunctionType) else vars(subject).get("__init__")
+        self._entry = entry if has_parameters else None
+        self._add_code(subject)
+
+    def add_state(self, state: object) -> None:
+        self._add_value("state", getattr(state, "__name__", ""), state)
+
+    def finish(self) -> dict[str, Any]:
+        """Returns the pieces."""
+        # A single function under another name is unambiguous: it is the one that nothing names.
+        shared = any(len(self._names_by_key[key]) > 1 for key in self._aliases.values())
+        if shared or len(self._aliases) > 1:
+            return {**self._pieces, "(aliases)": self._aliases}
+        return self._pieces
+
+    def _add_code(self, code: _Code) -> str:
+        """Adds a function or class with everything that it reads, and returns its key."""
+        if code in self._keys:
+            return self._keys[code]
+        key = f"def {self._prefix(code.__module__)}{code.__qualname__}"
+        if key in self._pieces:  # lambdas, wrappers and the closures of a factory share a name
+            key += f" {len(self._keys)}"
+        self._keys[code] = key
+        if len(self._keys) > _MAX_DEFINITIONS:
+            self._leave_unhashed(f"more than {_MAX_DEFINITIONS} functions", self._namespace)
+            return key
+        self._pieces[key] = _text_of(code)
+        expressions = initial_values(self._pieces[key])
+        functions = _functions_of(code)
+        for function in functions.values():
+            self._note_writes(function.__code__.co_filename)
+        for name, function in functions.items():
+            is_generated = isinstance(code, type) and _is_generated(name, function)
+            self._add_globals(function, is_generated)
+            self._add_closure(key, function, is_generated)
+            if function is not self._entry and not is_generated:
+                prefix = f"{name}." if isinstance(code, type) else ""
+                defaults = {prefix + name: value for name, value in _defaults(function).items()}
+                self._add_initial_values(key, defaults, expressions, function.__globals__)
+        if isinstance(code, type):
+            self._add_class(key, code, expressions, functions.values())
+        else:
+            self._add_function_attributes(key, code)
+        return key
+
+    def _add_globals(self, function: FunctionType, is_generated: bool) -> None:
+        namespace, code = function.__globals__, function.__code__
+        module = namespace.get("__name__", "")
+        names = names_in(code)
+        # Methods and wrappers that a library wrote, and edgesdk's own operators, read no user data.
+        is_foreign = module != self._module and is_library(module)
+        if is_generated or is_foreign or module.startswith("edgesdk."):
+            for name in sorted(names & namespace.keys()):
+                self._add_namesake(name, namespace[name])
+            return
+        loaded = names_in(code, "LOAD_GLOBAL", "LOAD_NAME")
+        for name in sorted(names & namespace.keys()):
+            key, value = self._prefix(module) + name, namespace[name]
+            if name in loaded and name in self._writes.variables and not _is_module(value):
+                self._leave_unhashed(f"{name!r}, which a function changes", namespace)
+            elif name in loaded:
+                self._add_value(key, name, value, names)
+            elif module == self._module:
+                self._add_namesake(key, value)
+        for name in sorted(loaded & {"globals", "eval", "exec"} - namespace.keys()):
+            self._leave_unhashed(f"variables through {name}()", namespace)
+        for name in sorted(names_in(code, "IMPORT_NAME")):
+            if not is_library(name):
+                self._leave_unhashed(f"{name!r}, which it imports when it runs", namespace)
+
+    def _add_namesake(self, key: str, value: object) -> None:
+        """Adds a constant or function that may not be read at all, as stored ids include it."""
+        value = _unwrapped(value)
+        if _is_plain(value):
+            self._pieces[key] = value
+        elif isinstance(value, (FunctionType, type)) and value.__module__ == self._module:
+            self._add_code(value)
+
+    def _add_closure(self, key: str, function: FunctionType, is_generated: bool) -> None:
+        for name, cell in zip(
+            function.__code__.co_freevars, function.__closure__ or (), strict=True
+        ):
+            try:
+                value = cell.cell_contents
+            except ValueError:  # not yet assigned
+                continue
+            if name == "__class__":
+                continue
+            if is_generated:
+                self._add_namesake(f"{key} {name}", value)
+                continue
+            if name in self._writes.variables and not _is_module(value):
+                self._leave_unhashed(f"{name!r}, which a function changes", cell)
+            else:
+                self._add_value(f"{key} {name}", name, value, names_in(function.__code__))
+            # Each build of the application would create the value anew, and get another id.
+            is_unhashed = not self._holders.isdisjoint((id(cell), id(value)))
+            if is_unhashed and function in self._subject_functions:
+                raise NotHashable(f"{name!r}, a {type(value).__name__}")
+
+    def _add_class(
+        self,
+        key: str,
+        cls: type[Any],
+        expressions: Mapping[str, ast.expr],
+        methods: Iterable[FunctionType],
+    ) -> None:
+        for base in cls.__bases__:
+            if self._is_followed(base):
+                self._pieces[f"{key} base {cls.__bases__.index(base)}"] = self._add_code(base)
+        attributes = {}
+        for name, value in {**vars(cls), **vars(cls).get("_field_defaults", {})}.items():
+            if _GENERATED.fullmatch(name) and name not in expressions:
+                continue
+            is_data = not callable(value) and not hasattr(type(value), "__get__")
+            if is_data and name in self._writes.attributes:
+                self._leave_unhashed(f"{name!r}, which a function changes", cls)
+            elif isinstance(value, enum.Enum) and isinstance(value, cls):
+                attributes[name] = value.value
+            elif (function := _method_function(value)) is not None:
+                is_written_here = inspect.unwrap(function).__qualname__.startswith(cls.__qualname__)
+                if not _is_generated(name, function) and (
+                    not is_written_here or hasattr(function, "__wrapped__")
+                ):
+                    self._add_value(f"{key} {name}", name, function)
+            elif is_data or callable(value) or not is_library(type(value).__module__):
+                attributes[name] = value
+        namespace = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+        namespace = next((method.__globals__ for method in methods), namespace)
+        self._add_initial_values(key, attributes, expressions, namespace)
+
+    def _add_function_attributes(self, key: str, function: FunctionType) -> None:
+        wrapper = function.__code__
+        if hasattr(function, "__wrapped__"):  # inspect gave the source of the wrapped function
+            if not is_library(function.__globals__.get("__name__")):
+                self._pieces[f"{key} wrapper"] = _source(wrapper) or _bytecode([function])
+            self._add_value(f"{key} wrapped", function.__name__, function.__wrapped__)
+        elif function.__name__ == "<lambda>" and self._pieces[key].count("lambda") > 1:
+            self._pieces[f"{key} bytecode"] = _bytecode([function])  # the source is a whole line
+        for name, value in vars(function).items():
+            if not _GENERATED.fullmatch(name) and not callable(value):
+                self._add_value(f"{key} {name}", name, value)
+
+    def _add_initial_values(
+        self,
+        key: str,
+        values: Mapping[str, object],
+        expressions: Mapping[str, ast.expr],
+        namespace: Mapping[str, Any],
+    ) -> None:
+        """Adds the defaults or class attributes among *values* that their source does not fix."""
+        names = {name: v for name, v in namespace.items() if _is_module(v) and is_library(v)}
+        for name, value in values.items():
+            try:
+                written = constant_value(expressions[name], names)
+                is_fixed = written is value or self._content(written) == self._content(value)
+            except (KeyError, ValueError, NotHashable, RecursionError):
+                is_fixed = False
+            if isinstance(value, type) and self._is_followed(value):
+                self._add_code(value)  # a nested class
+            elif not is_fixed or _is_empty_container(value):
+                self._add_value(f"{key} {name}", name, value)
+            names[name] = value
+
+    def _add_value(self, key: str, name: str, value: object, names: Iterable[str] = ()) -> None:
+        """Adds the *value* of the variable *name*. *names* are the attributes that may be read."""
+        value = _unwrapped(value)
+        if _is_plain(value):
+            self._pieces[key] = value
+        elif isinstance(value, ModuleType):
+            self._add_module(key, value, frozenset(names))
+        elif isinstance(value, (FunctionType, type)) and self._is_followed(value):
+            target = self._add_code(value)
+            self._names_by_key[target].add(name)
+            if name != value.__name__ or not target.endswith(value.__qualname__):
+                self._aliases[key] = target
+        elif value is os.getenv or value is os.environ:
+            self._leave_unhashed("environment variables", os.environ)
+        elif library_name := _library_name(value):
+            if name != library_name.rpartition(".")[2]:
+                self._pieces[key] = {"library": library_name}
+        elif _is_empty_container(value):  # it is only of use if something fills it
+            self._leave_unhashed(f"{name!r}, an empty {type(value).__name__}", value)
+        elif not isinstance(value, _WITHOUT_EFFECT) and type(value).__module__ != "typing":
+            try:
+                self._pieces[key] = {"content": _sha256(self._content(value))}
+            except (NotHashable, RecursionError):
+                self._leave_unhashed(f"{name!r}, of type {type(value).__name__}", value)
+
+    def _add_module(self, key: str, module: ModuleType, names: frozenset[str]) -> None:
+        if module is os and names & {"environ", "environb", "getenv"}:
+            self._leave_unhashed("environment variables", os.environ)
+        if is_library(module):
+            return
+        self._pieces[key] = {"module": module.__name__}
+        if (module.__name__, names) in self._modules:
+            return
+        self._modules.add((module.__name__, names))
+        self._note_writes(getattr(module, "__file__", None) or "")
+        public = {name for name in vars(module) if not name.startswith("__")}
+        is_read_whole = not names & public or bool(names & {"getattr", "vars", "__dict__"})
+        for name in sorted(public if is_read_whole else names & public):
+            value = getattr(module, name)
+            is_changed = name in self._writes.variables or name in self._writes.attributes
+            if is_changed and not _is_module(value):
+                self._leave_unhashed(f"{name!r}, which a function changes", module)
+            else:
+                self._add_value(self._prefix(module.__name__) + name, name, value, names)
+
+    def _content(self, value: Any) -> Any:
+        """Returns *value* as plain data that names its types. Raises NotHashable."""
+        value = _unwrapped(value)
+        cls = type(value)
+        if cls in _PLAIN and _is_plain(value):
+            return [cls.__name__, value]
+        if isinstance(value, enum.Enum):
+            return [self._content(cls), value.name, self._content(value.value)]
+        if isinstance(value, (FunctionType, type)) and self._is_followed(value):
+            return ["code", self._add_code(value)]
+        if library_name := _library_name(value):
+            return ["library", library_name]
+        if cls is np.ndarray or isinstance(value, np.generic):
+            is_nested = value.dtype.hasobject
+            data = self._content(value.tolist()) if is_nested else _sha256(value.tobytes())
+            return [cls.__name__, str(value.dtype), value.shape, data]
+        if isinstance(value, _HASHED_AS_TEXT + _TIMES) and is_library(cls.__module__):
+            return [cls.__name__, repr(value)]
+        if cls in (set, frozenset):
+            return ["set", sorted(_sha256(self._content(item)) for item in value)]
+        return [self._content(cls), [self._content(part) for part in self._parts(value)]]
+
+    def _parts(self, value: Any) -> Iterable[object]:
+        """Returns the values that make up a container or an object. Raises NotHashable."""
+        cls = type(value)
+        if cls in _SEQUENCES or (isinstance(value, tuple) and hasattr(value, "_fields")):
+            return list(value)
+        if cls in _MAPPINGS:
+            return list(value.items())  # in order, which an operator can observe
+        if cls is bytearray:
+            return [bytes(value)]
+        if cls is re.Pattern:
+            return [value.pattern, value.flags]
+        if cls is partial:
+            return [value.func, value.args, value.keywords]
+        if cls is MethodType:
+            return [value.__func__, value.__self__]
+        if cls is SimpleNamespace:
+            return [vars(value)]
+        own_classes = [base for base in cls.__mro__ if self._is_followed(base)]
+        for base in own_classes:
+            self._add_code(base)
+        if not any(base.__name__ in self._writes.classes for base in own_classes):
+            if own_classes == list(cls.__mro__[:-1]) and own_classes:
+                slots = [name for base in own_classes for name in vars(base).get("__slots__", ())]
+                fields = {name: getattr(value, name, None) for name in slots if name[:2] != "__"}
+                return [fields, getattr(value, "__dict__", None)]
+            if dataclasses.is_dataclass(value) and cls.__dataclass_params__.frozen:
+                return [getattr(value, field.name) for field in dataclasses.fields(value)]
+        raise NotHashable(cls.__name__)
+
+    def _leave_unhashed(self, description: str, holder: object) -> None:
+        """Identifies something that cannot be hashed by the object that holds it."""
+        self._holders.add(id(holder))
+        nonce = self._namespace.setdefault(_NONCE, secrets.token_hex(16))
+        self.unhashed[description] = self.unhashed.get(description, nonce) + f" {id(holder)}"
+
+    def _note_writes(self, file: str) -> None:
+        for names, more in zip(self._writes, writes_in(file), strict=True):
+            names.update(more)
+
+    def _is_followed(self, code: _Code) -> bool:
+        if code.__module__ == self._module or not is_library(code.__module__):
+            return True
+        # What a library's factory returns has the caller's values in its closure.
+        return isinstance(code, FunctionType) and "<locals>" in code.__qualname__
+
+    def _prefix(self, module: str | None) -> str:
+        # The operator's own module is named after its path, which must not enter the id.
+        return "" if module == self._module else f"{module}:"
+
+
+def _sha256(data: object) -> str:
+    if not isinstance(data, bytes):
+        data = msgspec.msgpack.encode(data, order="deterministic")
+    return hashlib.sha256(data).hexdigest()
+
+
+def _is_plain(value: object) -> bool:
+    if type(value) is int:
+        return -(1 << 63) <= value < 1 << 64
+    return type(value) in _PLAIN or (type(value) is tuple and all(map(_is_plain, value)))
+
+
+def _is_module(value: object) -> bool:
+    return isinstance(value, ModuleType)
+
+
+def _is_empty_container(value: object) -> bool:
+    return isinstance(value, (list, dict, set, collections.deque)) and not value
+
+
+def _unwrapped(value: object) -> Any:
+    """Returns the function inside an operator or a library's wrapper object, such as a cache."""
+    while not isinstance(value, (FunctionType, type)) and is_library(type(value).__module__):
+        wrapped = inspect.getattr_static(value, "__wrapped__", None)
+        if not isinstance(wrapped, (FunctionType, type)):
+            break
+        value = wrapped
+    return value
+
+
+def _library_name(value: object) -> str:
+    """Returns the full name of a library's function or class; otherwise an empty text."""
+    if isinstance(value, np.ufunc):
+        return f"numpy.{value.__name__}"
+    if not isinstance(value, type) and not inspect.isroutine(value):
+        return ""
+    owner = getattr(value, "__self__", None)
+    if owner is not None and not isinstance(owner, (ModuleType, type)):
+        return ""  # a bound method
+    module = getattr(value, "__module__", None)
+    return f"{module}.{getattr(value, '__qualname__', '')}" if is_library(module) else ""
+
+
+def _method_function(member: object) -> FunctionType | None:
+    if isinstance(member, (staticmethod, classmethod)):
+        member = member.__func__
+    elif isinstance(member, property):
+        member = member.fget
+    elif isinstance(member, cached_property):
+        member = member.func
+    member = _unwrapped(member)
+    return member if isinstance(member, FunctionType) else None
+
+
+def _functions_of(code: _Code) -> dict[str, FunctionType]:
+    """Returns a function, or the methods of a class without their decorators, by name."""
+    if isinstance(code, FunctionType):
+        return {code.__name__: code}
+    functions = {}
+    for name, member in vars(code).items():
+        method = _method_function(member)
+        if method is not None and isinstance(inner := inspect.unwrap(method), FunctionType):
+            functions[name] = inner
+        if isinstance(member, property) and isinstance(member.fset, FunctionType):
+            functions[f"{name} setter"] = member.fset
+    return functions
+
+
+def _is_generated(name: str, method: FunctionType) -> bool:
+    """Returns whether a method was written by ``dataclass``, ``NamedTuple`` or ``Enum``."""
+    inner = inspect.unwrap(method)
+    module = inner.__globals__.get("__name__", "")
+    is_compiled = inner.__code__.co_filename == "<string>" and name.startswith("__")
+    return is_compiled or module in ("collections", "dataclasses", "enum", "typing")
+
+
+def _defaults(function: FunctionType) -> dict[str, object]:
+    code = function.__code__
+    names = reversed(code.co_varnames[: code.co_argcount])
+    positional = zip(names, reversed(function.__defaults__ or ()), strict=False)
+    return {**dict(positional), **(function.__kwdefaults__ or {})}
+
+
+def _text_of(code: _Code) -> str:
+    if code not in _texts:
+        _texts[code] = _source(code) or _bytecode(_functions_of(code).values())
+    return _texts[code]
+
+
+def _source(code: _Code | CodeType) -> str:
+    try:
+        text = textwrap.dedent(inspect.getsource(code))
+    except (OSError, TypeError, IndentationError):
+        return ""
+    return "\n".join(line.rstrip() for line in text.splitlines())
+
+
+def _bytecode(functions: Iterable[FunctionType]) -> str:
+    codes = [function.__code__ for function in functions]
+    parts = [repr((code.co_code, code.co_names, _constants(code))) for code in codes]
+    return "bytecode " + _sha256("\n".join(parts).encode())
+
+
+def _constants(code: CodeType) -> list[object]:
+    return [
+        (c.co_code, c.co_names, _constants(c)) if isinstance(c, CodeType) else c
+        for c in code.co_consts
+    ]
