@@ -1,6 +1,6 @@
 """The motion gate beside OpenCV's MOG2 and plain frame difference, on films with ground truth.
 
-usage: python benchmarks/gate.py [--seconds 60] [--seeds 2]
+usage: python benchmarks/gate.py [--seconds 60] [--seeds 2] [--height 1080]
 
 All three want the same share of the picture to differ, and go on passing as ours does. Of the
 frames in which nothing moves, those that are held save an inference; a frame with something that
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
-from gate_films import FILMS, HEIGHT, WIDTH, LabelledFrame, film
+from gate_films import FILMS, HEIGHT, LabelledFrame, enlarged, film
 
 from edgesdk.graph import FrameInfo, FrameView
 from edgesdk.graph.operators.gate import Gate
@@ -89,14 +89,19 @@ class Score(NamedTuple):
     cpu_ms: float
 
 
-def judge(gate: Any, shots: list[LabelledFrame]) -> Score:
-    """Runs *gate* over a film."""
+def judge(gate: Any, shots: list[LabelledFrame], kind: str = "", height: int = HEIGHT) -> Score:
+    """Runs *gate* over a film of *kind*, at *height* rows."""
     passed: list[bool] = []
-    began = time.thread_time()
+    cpu_s = 0.0
     for k, shot in enumerate(shots):
         now = SECOND + round(shot.seconds * SECOND)
-        passed.append(gate.step(FrameView(shot.image), FrameInfo(k, 1, now, now, WIDTH, HEIGHT)))
-    cpu_ms = (time.thread_time() - began) / len(shots) * 1000
+        image = shot.image if height == HEIGHT else enlarged(shot, kind, height)
+        began = time.thread_time()
+        passed.append(
+            gate.step(FrameView(image), FrameInfo(k, 1, now, now, image.shape[1], height))
+        )
+        cpu_s += time.thread_time() - began
+    cpu_ms = cpu_s / len(shots) * 1000
     came: dict[str, float] = {}
     seen = set()
     for shot, through in zip(shots, passed, strict=True):
@@ -114,6 +119,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--height", type=int, default=HEIGHT, help="enlarge the videos to this")
     options = parser.parse_args()
     cv2.setNumThreads(1)  # as in a node, and so that all of the time is counted
     print("| film | " + " | ".join(f"{name}: held, missed, unseen, ms" for name in GATES) + " |")
@@ -121,9 +127,11 @@ def main() -> None:
     for kind, shows in FILMS.items():
         scores: dict[str, list[Score]] = {name: [] for name in GATES}
         for seed in range(1, options.seeds + 1):
-            shots = list(film(kind, seed=seed, seconds=options.seconds))
+            shots = list(
+                film(kind, seed=seed, seconds=options.seconds, dry=options.height != HEIGHT)
+            )
             for name, make in GATES.items():
-                scores[name].append(judge(make(), shots))
+                scores[name].append(judge(make(), shots, kind, options.height))
         cells = []
         for found in scores.values():
             still, held, moving, missed, things, unseen, cpu = map(sum, zip(*found, strict=True))

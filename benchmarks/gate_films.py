@@ -63,10 +63,32 @@ class MovingObject(NamedTuple):
         return self.x + self.pace * gone, not stop <= t < go
 
 
-def film(kind: str, *, seed: int = 1, seconds: int = 60) -> Iterator[LabelledFrame]:
-    """Makes a film of one of the kinds in FILMS; its events are spread over *seconds*."""
-    shots = _filmed(kind, np.random.default_rng([seed, *kind.encode()]), seconds)
+def film(
+    kind: str, *, seed: int = 1, seconds: int = 60, dry: bool = False
+) -> Iterator[LabelledFrame]:
+    """Makes a film of one of the kinds in FILMS; its events are spread over *seconds*. With *dry*,
+    rain and snow are left to :func:`enlarged`."""
+    rng = np.random.default_rng([seed, *kind.encode()])
+    shots = _filmed("day" if dry and kind in ("rain", "snow") else kind, rng, seconds)
     return _coded(list(shots)) if kind == "coded" else shots
+
+
+def enlarged(shot: LabelledFrame, kind: str, height: int) -> np.ndarray:
+    """Returns the image of a dry *shot* at *height* rows, with rain or snow at that resolution."""
+    width, scale = height * WIDTH // HEIGHT, height / 1080
+    image = cv2.resize(shot.image[..., 0], (width, height), interpolation=cv2.INTER_LINEAR)
+    weather = np.zeros_like(image)
+    if kind == "rain":
+        rng = np.random.default_rng(round(shot.seconds * FPS))
+        bounds = (0, 0, 25 * scale, 50, 1), (width, height, 90 * scale, 140, 1 + 3 * scale)
+        for x, y, length, level, thickness in rng.integers(*bounds, (350, 5)).tolist():
+            cv2.line(weather, (x, y), (x + length // 6, y + length), level, thickness)
+    if kind == "snow":
+        flakes = np.random.default_rng(7).uniform((0, 0, 0.14), (width, height, 0.33), (300, 3))
+        for x, y, pace in flakes:
+            x, y = x + 24 * scale * np.sin(shot.seconds + y), y + pace * height * shot.seconds
+            cv2.circle(weather, (int(x) % width, int(y) % height), round(5 * scale), 150, -1)
+    return cv2.cvtColor(cv2.add(image, weather), cv2.COLOR_GRAY2BGR)
 
 
 def _coded(shots: list[LabelledFrame]) -> Iterator[LabelledFrame]:

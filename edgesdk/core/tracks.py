@@ -20,7 +20,7 @@ class TrackRow(NamedTuple):
 
     Attributes:
         id: 0 if it is not confirmed.
-        matched_ns: The capture time of its last match.
+        matched_ns: The capture time of its last match, plus the time since without analysed frames.
         lost: Whether it was missed in the last frame.
         numbers: Its Kalman filter: position, velocity, position variance, covariance and velocity
             variance, each of centre x, centre y, aspect and height.

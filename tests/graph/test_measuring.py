@@ -379,7 +379,7 @@ def test_tracks_long_gone_are_forgotten_and_those_held_still_are_not() -> None:
     memory.see([1, 2], 0)
     memory.see([2], 90 * minute)  # a gate held everything in between
     assert 1 in memory
-    for k in range(400):
+    for k in range(2100):
         memory.see([2], 90 * minute + k * 10**9)
     assert 1 not in memory
     assert 2 in memory

@@ -100,7 +100,8 @@ def test_a_track_unseen_for_longer_than_it_is_remembered_gets_another_id() -> No
         here = track()
         for t in range(5):
             before = here.step(box, info(t / 10))
-        here.step(nobody, info(0.45))
+        for t in range(5, round(10 * (0.4 + gap))):
+            here.step(nobody, info(t / 10))
         there = track()
         there.import_state(here.export_state(), AHEAD)
         there.step(box, info(0.4 + gap, ahead_ns=AHEAD))

@@ -249,3 +249,25 @@ def test_where_a_car_was_parked_nothing_moves_once_it_has_left() -> None:
     found = passes(gate, [*parked, *leaves, *(shot() for _ in range(20))])
     assert found[200:207] == [True] * 7
     assert not any(found[-12:])
+
+
+@pytest.mark.parametrize("width", [1280, 1920, 2560])
+@pytest.mark.parametrize("sign", [1, -1], ids=["lit", "dark"])
+def test_rain_in_a_large_frame_is_held_and_a_distant_walker_passes(width: int, sign: int) -> None:
+    import cv2
+
+    rng, height = np.random.default_rng(3), width * 9 // 16
+    yard = cv2.resize(rng.integers(90, 130, (9, 16), np.uint8), (width, height))
+    images = []
+    for k in range(55):
+        image, streaks = yard.copy(), np.zeros_like(yard)
+        if k >= 40:
+            image[400:480, 12 * k : 12 * k + 30] = 200
+        drops = rng.integers((0, 0, 25, 40, 1), (width, height, 90, 90, 4), (400, 5))
+        for x, y, length, level, thickness in drops.tolist():
+            cv2.line(streaks, (x, y), (x + length // 4, y + length), level, thickness)
+        images.append(cv2.add(image, streaks) if sign > 0 else cv2.subtract(image, streaks))
+    gate = Gate(**{**OPTIONS, "hold_ns": 0})
+    passed = [gate.step(FrameView(image, "GRAY"), frame(k / 5)) for k, image in enumerate(images)]
+    assert sum(passed[20:40]) <= 2
+    assert sum(passed[40:]) >= 10

@@ -49,7 +49,7 @@ def detections(*boxes: tuple[float, ...], score: float = 0.9, label: int = 1) ->
         np.array(boxes, np.float32).reshape(n, 4),
         np.full(n, score, np.float32),
         np.full(n, label, np.int32),
-        ("person",) * n,
+        ("person" if label == 1 else "car",) * n,
     )
 
 
@@ -165,7 +165,8 @@ def test_a_low_score_continues_a_track_and_begins_none() -> None:
 def test_a_track_is_lost_by_capture_time(seconds: float, same: bool) -> None:
     tracker = ByteTrack(**OPTIONS)
     tracker.step(detections(walk(0)), frame(0))
-    tracker.step(detections(), frame(0.1))
+    for tenths in range(1, round(10 * seconds)):
+        tracker.step(detections(), frame(tenths / 10))
     tracker.step(detections(walk(0)), frame(seconds))
     found = tracker.step(detections(walk(0)), frame(seconds + 0.1))
     assert (found.track_ids.tolist() == [1]) is same

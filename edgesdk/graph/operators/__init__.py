@@ -53,7 +53,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         fields={"tracks": "dwell_times", "now": "int", "mean": "float", "max": "float"},
     ),
     "filter": OperatorSpec("detections:Filter"),
-    "gate": OperatorSpec("gate:Gate", version=4),
+    "gate": OperatorSpec("gate:Gate", version=5),
     "identify": OperatorSpec("identify:Identify", version=2),
     "line_count": OperatorSpec(
         "count:LineCount", version=4, fields={"in": "int", "out": "int", "crossed": "ids"}
@@ -61,7 +61,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "sample": OperatorSpec("sample:Sample"),
     "speed": OperatorSpec("speed:Speed", version=2),
     "top": OperatorSpec("detections:Top"),
-    "track": OperatorSpec("bytetrack:ByteTrack", version=2),
+    "track": OperatorSpec("bytetrack:ByteTrack", version=3),
     "track_sample": OperatorSpec("identify:TrackSample", version=2),
     "window": OperatorSpec(
         "window:Window",

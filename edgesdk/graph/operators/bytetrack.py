@@ -9,6 +9,7 @@ import numpy as np
 
 from edgesdk.core.tracks import TrackRow, TrackTable
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.class_groups import grouped, without_duplicates
 from edgesdk.graph.operators.state import (
     Nanoseconds,
     NonNegative,
@@ -53,15 +54,17 @@ class ByteTrack:
     more with enlarged boxes (Yang et al., "Hard to Track Objects with Irregular Motions and Similar
     Appearances? Make It Easier by Buffering the Matching Space", WACV 2023), because at 5 FPS
     people move out of their boxes between frames. For the same reason, motion is predicted over
-    capture time, up to a second. Matches are within one class, except for a detection at the
-    position of a missing track of another class: a van alternates between car and truck.
+    capture time, up to a second. Matches are within one class, or one group of classes that
+    detectors confuse, except for a detection at the position of a missing track of another class.
 
     Differences from ByteTrack's code:
 
     - Low-score detections may recover a lost track, and overlapping tracks are not merged. Both
       measured better where people cross (tests/graph/tracking).
-    - A track expires after a span of capture time rather than a number of frames, since frames may
-      be held or dropped, but not before three consecutive misses.
+    - A track expires after a span of capture time rather than a number of frames, but not before
+      three consecutive misses. Time without analysed frames does not count, unless the object's
+      own motion has carried it away meanwhile.
+    - An object that is detected in two classes has one track.
     - Ids are assigned on confirmation, so that they count tracks.
     - Tracks end when the source reconnects, but continue when the stream migrates between nodes.
 
@@ -123,8 +126,9 @@ class ByteTrack:
         # The longer of two intervals may include held frames.
         usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
         lost_ns = max(self._lost_ns, _FRAMES_LOST * usual_ns)
+        detections = without_duplicates(detections)
         ids, tracked = self._tracks.step(
-            detections, now, now - before, lost_ns, first=self._frames == 1
+            grouped(detections), now, now - before, lost_ns, first=self._frames == 1
         )
         if tracked < len(ids):
             rows = np.flatnonzero(ids)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,11 @@ _LARGE, _CELL, _MAX_SIDE = 1024, 9.6, 400
 DEFAULT_THRESHOLD = 0.004
 _REFERENCE_PIXELS = 80 * 60
 _SQUARE = np.ones((2, 2), np.uint8)  # pixels that must move together
+# In fine cells, streaks of rain can be as large as a distant person. Rain shows as this many
+# specks, and a small object must then be seen in consecutive frames.
+_RAIN_SPECKS, _RAIN_FRAMES = 20, 3
+_SPEED, _SHORTEST_S = 6.0, 0.2  # of such an object, in its own sizes per second
+_NO_BLOBS = np.zeros((0, 3))
 _RECENT_NS = 500_000_000
 # Learning is expensive, so it skips frames. The pattern is uneven, or a lamp flickering in step
 # with it would always be seen in one state.
@@ -37,7 +43,8 @@ class Gate:
     moves if it differs from the copy of half a second ago and is foreground for OpenCV's MOG2
     (Zivkovic, 2004), which learns the recurring values of leaves, screens and signs. So neither an
     object that has stopped nor the place that it left counts as motion. Only the largest connected
-    component counts, because noise, rain and snow make many small ones.
+    component counts, because noise, rain and snow make many small ones. Large frames are
+    compared in finer cells, to notice distant people; in rain, these must last for three frames.
 
     The first frame passes, and so does the first after the source reconnected, changed its size, or
     its clock went back. Time is capture time: missing frames affect only the age of earlier ones.
@@ -67,6 +74,7 @@ class Gate:
         self._seen: tuple[int, int] = (0, 0)  # incarnation and time of the last frame
         self._pixels = 0  # the pixels that count: all, or those inside the zone
         self._began_ns = 0  # the time of the first frame
+        self._blobs: deque[tuple[int, NDArray[Any]]] = deque(maxlen=_RAIN_FRAMES)
         self._moved_ns = 0
         self._passed_ns = 0
 
@@ -75,7 +83,8 @@ class Gate:
         x1, y1, x2, y2 = view.area
         longest = max(x2 - x1, y2 - y1)
         large = longest > _LARGE and self._threshold <= DEFAULT_THRESHOLD
-        small = small_grey(view, min(_MAX_SIDE, round(longest / _CELL)) if large else _SIDE)
+        side = min(_MAX_SIDE, round(longest / _CELL)) if large else _SIDE
+        small = small_grey(view, side, without_streaks=large)
         incarnation, before = self._seen
         self._seen = (info.incarnation, now)
         if (
@@ -100,6 +109,7 @@ class Gate:
 
         self._began_ns = now
         self._contrast = 0.0
+        self._blobs.clear()
         picture = self._without_light(small, 1.0)
         self._background = cv2.createBackgroundSubtractorMOG2(varThreshold=25, detectShadows=False)
         self._background.setBackgroundRatio(1 - _COMMON)
@@ -115,6 +125,7 @@ class Gate:
         """Returns whether a sufficiently large object moves, and updates the background model."""
         import cv2
 
+        self._blobs.append((now, _NO_BLOBS))
         elapsed_ns = now - self._recent[-1][0]
         learns = elapsed_ns >= self._intervals_ns[0]
         # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
@@ -136,9 +147,16 @@ class Gate:
         moved &= self._background.apply(picture, learningRate=weight)
         if cv2.countNonZero(moved) <= least:
             return False
-        moved = np.asarray(cv2.morphologyEx(moved, cv2.MORPH_OPEN, _SQUARE), np.uint8)
-        pieces = cv2.connectedComponentsWithStats(moved)[2]
-        return bool(pieces[1:, cv2.CC_STAT_AREA].max(initial=0) > least)
+        solid = np.asarray(cv2.morphologyEx(moved, cv2.MORPH_OPEN, _SQUARE), np.uint8)
+        count, _, stats, centres = cv2.connectedComponentsWithStats(solid)
+        blobs = np.column_stack([centres, stats[:, cv2.CC_STAT_AREA]])[1:]
+        blobs = blobs[blobs[:, 2] > least]
+        if max(picture.shape) <= _SIDE or not len(blobs):
+            return len(blobs) > 0
+        self._blobs[-1] = now, blobs
+        is_raining = cv2.connectedComponents(moved)[0] - count >= _RAIN_SPECKS
+        is_large = blobs[:, 2].max() > self._threshold * picture.size
+        return not is_raining or bool(is_large) or _persists(self._blobs)
 
     def _without_light(self, small: NDArray[np.uint8], weight: float) -> NDArray[np.uint8]:
         """Subtracts each row's median from an image, and scales it to its usual contrast."""
@@ -159,6 +177,18 @@ class Gate:
         return True
 
 
+def _persists(frames: Sequence[tuple[int, NDArray[Any]]]) -> bool:
+    """Returns whether one object has a blob in each of *frames*, which are times with rows of
+    centre x, centre y and area."""
+    then_ns, reached = frames[0]
+    for now_ns, blobs in list(frames)[1:]:
+        distances = np.linalg.norm(blobs[:, None, :2] - reached[:, :2], axis=2)
+        sizes = np.sqrt(np.minimum(blobs[:, None, 2], reached[:, 2]))
+        seconds = max((now_ns - then_ns) / 1e9, _SHORTEST_S)
+        then_ns, reached = now_ns, blobs[(distances < _SPEED * seconds * sizes).any(axis=1)]
+    return len(reached) > 0
+
+
 def _mask(zone: Points, view: FrameView, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     """Returns which pixels of the small image lie in *zone*, a polygon in [0, 1]."""
     height, width = view.source.shape[:2]
@@ -169,8 +199,13 @@ def _mask(zone: Points, view: FrameView, shape: tuple[int, ...]) -> NDArray[np.u
     return inside(np.stack([x.ravel(), y.ravel()], axis=1), zone).reshape(shape).view(np.uint8)
 
 
-def small_grey(view: FrameView, side: int = _SIDE) -> NDArray[np.uint8]:
-    """Returns a grey copy ``[h, w]`` of the view, at most *side* pixels on its longer side."""
+def small_grey(
+    view: FrameView, side: int = _SIDE, *, without_streaks: bool = False
+) -> NDArray[np.uint8]:
+    """Returns a grey copy ``[h, w]`` of the view, at most *side* pixels on its longer side.
+
+    *without_streaks* removes lines that are narrower than half a pixel of the copy.
+    """
     import cv2
 
     source, (x1, y1, x2, y2) = view.source, view.area
@@ -179,11 +214,13 @@ def small_grey(view: FrameView, side: int = _SIDE) -> NDArray[np.uint8]:
     longest = max(height, width)
     scale = min(1.0, side / longest)
     size = (max(1, round(width * scale)), max(1, round(height * scale)))
-    samples = 4 if side <= 2 * _SIDE else 2
+    samples = 4 if side <= 2 * _SIDE and not without_streaks else 2
     if longest >= 2 * samples * side:
         # Subsample first: averaging over every pixel of a large frame is slow.
         thinned = (samples * size[0], samples * size[1])
         pixels = np.asarray(cv2.resize(pixels, thinned, interpolation=cv2.INTER_NEAREST), np.uint8)
+        if without_streaks:
+            pixels = np.asarray(cv2.medianBlur(pixels, 3), np.uint8)
     small = cv2.resize(pixels, size, interpolation=cv2.INTER_AREA)
     if small.ndim == 3:
         code = cv2.COLOR_RGB2GRAY if view.colour == "RGB" else cv2.COLOR_BGR2GRAY

@@ -17,7 +17,7 @@ import msgspec
 MAX_TRACKS = 800
 """The number of most recently seen tracks that are exported, since they may reappear."""
 
-_STEPS = 300
+_STEPS = 2000  # more than the frames for which a tracker retains a hidden object, at 60 FPS
 _NANOSECONDS = 60_000_000_000
 _MAX_REMEMBERED = 100_000
 
@@ -72,11 +72,11 @@ class Sighting(Generic[E]):
 
 
 class TrackMemory(Generic[E]):
-    """Keeps an entry per track id, and drops it once the track is unseen for 300 steps and a
+    """Keeps an entry per track id, and drops it once the track is unseen for 2,000 steps and a
     minute.
 
     Both conditions are needed: a gate may hold all frames for an hour while a person stands still,
-    and a slow camera may need minutes for 300 frames.
+    and a fast camera needs less than a minute for these frames.
     """
 
     def __init__(self, fresh: Callable[[], E]) -> None:

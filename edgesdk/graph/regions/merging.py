@@ -114,7 +114,8 @@ def _area(boxes: Array) -> Array:
     return np.asarray(np.maximum(boxes[..., 2:] - boxes[..., :2], 0).prod(axis=-1))
 
 
-def _iou(a: Array, b: Array) -> Array:
+def iou(a: Array, b: Array) -> Array:
+    """Returns the intersection over union of boxes ``[..., 4]``, which are broadcast."""
     shared = _area(_clipped(a, b))
     return np.asarray(shared / np.maximum(_area(a) + _area(b) - shared, 1e-6))
 
@@ -138,7 +139,7 @@ def _same_object(
     # Only a box that was cut justifies ignoring the part of the other one beyond its region.
     a = np.where(cut[j, None], _clipped(a, windows[j]), a)
     b = np.where(cut[i, None], _clipped(b, windows[i]), b)
-    overlap = _iou(a, b)
+    overlap = iou(a, b)
     order = np.argsort(-overlap * found.scores[j], kind="stable")
     order = order[overlap[order] > _SAME]
     return list(zip(i[order].tolist(), j[order].tolist(), strict=True))
@@ -167,7 +168,7 @@ def _redundant(found: Detections, partial: Array) -> Array:
     shared = _area(_clipped(a, b))
     alike = found.label_ids[i] == found.label_ids[j]
     redundant = np.zeros(len(found), np.bool_)
-    redundant[j[alike & (_iou(a, b) > 0.65)]] = True
+    redundant[j[alike & (iou(a, b) > 0.65)]] = True
     # Of any class: a fragment of a bus is often taken for a train or a truck.
     redundant[j[partial[j] & (shared > 0.75 * _area(b))]] = True
     credible = alike & ~redundant[j] & (found.scores[j] >= _CREDIBLE * found.scores[i])

@@ -1,5 +1,7 @@
 #include "filter.h"
 
+#include <math.h>
+
 /* Standard deviations, in heights of the box. */
 #define POSITION (1.0 / 20)
 #define VELOCITY (1.0 / 160)
@@ -68,4 +70,10 @@ void edge_filter_box(const edge_filter *f, double box[4])
     box[1] = f->position[CENTRE_Y] - height / 2;
     box[2] = f->position[CENTRE_X] + width / 2;
     box[3] = f->position[CENTRE_Y] + height / 2;
+}
+
+double edge_filter_speed(const edge_filter *filter)
+{
+    double pixels = hypot(filter->velocity[CENTRE_X], filter->velocity[CENTRE_Y]);
+    return pixels * EDGE_FILTER_FPS / fmax(filter->position[HEIGHT], 1e-3);
 }

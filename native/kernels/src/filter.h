@@ -21,6 +21,9 @@ void edge_filter_predict(edge_filter *filter, double frames);
 
 void edge_filter_update(edge_filter *filter, const double box[4]);
 
+/* Returns the speed of the box's centre, in box heights per second. */
+double edge_filter_speed(const edge_filter *filter);
+
 /* Stores the box that the filter expects. */
 void edge_filter_box(const edge_filter *filter, double box[4]);
 

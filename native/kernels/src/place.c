@@ -6,6 +6,7 @@
 
 #define SECOND INT64_C(1000000000)
 #define SETTLE (2 * SECOND)   /* an object is stationary after this long in one place */
+#define REST (SECOND / 3)     /* and has stopped after this long, before a motion gate closes */
 #define DRIFT 0.15            /* how far an edge may jitter, as a share of the box's side */
 #define PATIENCE 3.0          /* an object may be hidden this many times as long as it has stood */
 #define TIMES_LOST 15.0       /* and at most this many times the tracker's `lost` */
@@ -30,6 +31,19 @@ edge_place edge_place_start(const double box[4], int64_t now)
 bool edge_place_is_stationary(const edge_place *place)
 {
     return time_minus(place->until, place->since) >= SETTLE;
+}
+
+bool edge_place_is_resting(const edge_place *place)
+{
+    return time_minus(place->until, place->since) >= REST;
+}
+
+void edge_place_skip(edge_place *place, int64_t gap, bool stayed)
+{
+    place->until = time_minus(place->until, -gap);
+    if (!stayed) {
+        place->since = time_minus(place->since, -gap);
+    }
 }
 
 bool edge_place_contains(const edge_place *place, const double box[4])
@@ -84,8 +98,7 @@ static bool was_stationary(const edge_track *track)
     for (int k = 0; k < 4; k++) {
         predicted |= f->covariance[k] != 0;
     }
-    double speed = hypot(f->velocity[CENTRE_X], f->velocity[CENTRE_Y]) * EDGE_FILTER_FPS;
-    bool still = speed < STILL * f->position[HEIGHT] && track->hits >= STILL_HITS;
+    bool still = edge_filter_speed(f) < STILL && track->hits >= STILL_HITS;
     return still || (track->lost && !predicted);
 }
 

@@ -20,6 +20,13 @@ void edge_place_see(edge_place *place, const double box[4], int64_t now);
 
 bool edge_place_is_stationary(const edge_place *place);
 
+/* Returns whether the track has stopped, though perhaps too briefly to be stationary. */
+bool edge_place_is_resting(const edge_place *place);
+
+/* Records that no frame was analysed for `gap`. If the object `stayed`, it stood there meanwhile.
+ */
+void edge_place_skip(edge_place *place, int64_t gap, bool stayed);
+
 bool edge_place_contains(const edge_place *place, const double box[4]);
 
 /* Returns how long the track may stay unseen, given the tracker's `lost`; 0 if it moves. */

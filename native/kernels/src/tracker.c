@@ -5,6 +5,30 @@
 
 #include <errno.h>
 
+#define RETAINED_FRAMES 3.5 /* that a frame's `retention` covers at least */
+#define GONE 2.0            /* box heights; an object that has moved this far unseen is not found */
+
+/* Discounts the time in which no frame was analysed, because it is no evidence of absence. */
+static void skip_unobserved(edge_tracker *tracker, const edge_tracker_frame *frame)
+{
+    for (uint32_t i = 0; i < tracker->count; i++) {
+        edge_track *track = &tracker->tracks[i];
+        bool stationary = edge_place_is_stationary(&track->place);
+        /* Behind a gate, the frames of a still scene are far apart even if the camera is fast. */
+        double retention = stationary && !track->lost ? tracker->lost : frame->retention;
+        double gap = fmin(frame->elapsed - retention / RETAINED_FRAMES, 1e18);
+        if (!(gap > 0)) {
+            continue;
+        }
+        double speed = edge_place_is_resting(&track->place) ? 0 : edge_filter_speed(&track->filter);
+        if (speed * gap / 1e9 > GONE) {
+            continue;
+        }
+        track->matched = time_minus(track->matched, -(int64_t)gap);
+        edge_place_skip(&track->place, (int64_t)gap, !track->lost && speed == 0);
+    }
+}
+
 /* Removes the missed tracks that are unconfirmed or have been lost for too long. */
 static void forget(edge_tracker *tracker, const edge_tracker_frame *frame)
 {
@@ -88,6 +112,7 @@ int edge_tracker_step(edge_tracker *tracker, const edge_tracker_frame *frame, in
     }
     struct arena arena = {scratch};
     int32_t *track_of = arena_take(&arena, frame->count, sizeof(int32_t));
+    skip_unobserved(tracker, frame);
     forget(tracker, frame);
     predict(tracker, frame->elapsed);
     edge_associate(tracker, frame, track_of, arena);

@@ -36,7 +36,7 @@ typedef struct edge_track {
     int64_t id; /* 0 until it is confirmed */
     int64_t hits;
     int32_t label;
-    int64_t matched; /* the time of the last match */
+    int64_t matched; /* the time of the last match, plus the unobserved time since */
     int32_t lost;    /* whether it was missed in the last frame */
     edge_filter filter;
     edge_place place;
