@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-__all__ = ["ArrivalClock", "Backoff", "MediaTime", "Pace"]
+__all__ = ["ArrivalClock", "Backoff", "MediaTime", "Pace", "PacketClock"]
 
 SECOND = 1_000_000_000
 
@@ -100,6 +100,33 @@ class ArrivalClock:
             drift = min(1.0, (last - first) / max(1, last_ns - first_ns))
             drift = drift if drift > DRIFT_MIN else 0.0
         return min(offset + round(drift * (now_ns - at)) for at, offset in known)
+
+
+class PacketClock:
+    """Gives capture times to the packets of a live connection that is not decoded.
+
+    They arrive in decoding order, in which B-frames follow a frame that is shown after them.
+    """
+
+    def __init__(self) -> None:
+        self._clock = ArrivalClock()
+        # The presentation and capture times of the last two frames that are no B-frames.
+        self._references: deque[tuple[int, int]] = deque(maxlen=2)
+
+    def taken(self, presentation_ns: int | None, decoding_ns: int | None, now_ns: int) -> int:
+        """Returns the capture time of a packet that arrives at *now_ns*. Times increase in display
+        order, by more than a microsecond."""
+        if presentation_ns is not None:
+            self._clock.arrived(presentation_ns, now_ns, decoding_ns)
+        if presentation_ns is not None and len(self._references) == 2:
+            (first, first_ns), (last, last_ns) = self._references
+            if first < presentation_ns < last:
+                return first_ns + (last_ns - first_ns) * (presentation_ns - first) // (last - first)
+        taken_ns = self._clock.taken(presentation_ns, now_ns)
+        if self._references:
+            taken_ns = max(taken_ns, self._references[-1][1] + SECOND // 1000)
+        self._references.append((presentation_ns or 0, taken_ns))
+        return taken_ns
 
 
 class Pace:

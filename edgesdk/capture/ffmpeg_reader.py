@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.backlog import Backlog, HeldPacket
-from edgesdk.capture.clock import ArrivalClock
+from edgesdk.capture.clock import ArrivalClock, PacketClock
 from edgesdk.capture.decoder import SOFTWARE, VideoDecoder, interfaces_here
 from edgesdk.capture.ffmpeg_open import capture_error, listening, open_container
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
@@ -172,7 +172,7 @@ class FFmpegReader:
         import av
 
         assert self._recorder is not None
-        heard = time.monotonic()
+        heard, clock = time.monotonic(), PacketClock()
         try:
             for packet, _ in self._packets():
                 heard = time.monotonic()
@@ -180,10 +180,13 @@ class FFmpegReader:
                     continue
                 self._recorder.place(packet, self._stream)
                 media_ns = _nanoseconds(packet.dts, packet.time_base)
+                shown_ns = _nanoseconds(packet.pts, packet.time_base)
+                taken_ns = clock.taken(shown_ns, media_ns, time.monotonic_ns())
                 where = packet.opaque
                 self._recorder.write(packet)
                 picture = DecodedPicture(*self._recorder.size, write_nothing)
                 picture.media_ns = None if self._arrives else media_ns
+                picture.taken_ns = taken_ns if self._arrives else 0
                 picture.frame_rate, picture.recorded = self._rate, where
                 yield picture
         except av.error.FFmpegError as error:

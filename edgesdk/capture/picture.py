@@ -56,6 +56,7 @@ _RANGES = {1: ColourRange.LIMITED, 2: ColourRange.FULL}
 # ours -> SWS_CS_*
 _MATRICES = {ColourSpace.BT709: 1, ColourSpace.BT601: 5, ColourSpace.BT2020: 9}
 _BICUBIC = 4
+_ACCURATE = 0x40000 | 0x2000  # SWS_ACCURATE_RND and SWS_FULL_CHR_H_INT
 # Formats that lose no colour resolution as I420.
 _SUBSAMPLED = re.compile(r"yuvj?420p.*|nv12|nv21|p01\d.e")
 _ONE = 1 << 16
@@ -158,9 +159,12 @@ class FrameConverter:
     deinterlaced. Rotation comes from the container, H.264 messages or EXIF. Non-square pixels are
     rescaled during colour conversion. Only one field of an interlaced frame is used, because the
     two were captured at different times. Frames that need no correction have no extra cost.
+
+    The fast conversion to BGR is up to four levels too dark. With *accurate* it is rounded.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, accurate: bool = False) -> None:
+        self._flags = _BICUBIC | (_ACCURATE if accurate else 0)
         self._scaler = _Scaler.load()
         self._contexts: dict[bool, tuple[tuple[Any, ...], int]] = {}  # for I420 and for BGR
         self._graph: Graph | None = None
@@ -172,7 +176,7 @@ class FrameConverter:
         *aspect* is the pixel aspect ratio (width / height), or 0 if unknown. *qp* overrides the
         decoder's value.
         """
-        space, full = _colours(frame)
+        space, full = frame_colours(frame)
         turn, told_qp = _side_data(frame)
         width, height = frame.width, frame.height
         if 1 / _ASPECT_MAX <= aspect <= _ASPECT_MAX and abs(aspect - 1) > _SQUARE:
@@ -223,7 +227,10 @@ class FrameConverter:
         known = self._contexts.get(planar)
         if known is None or known[0] != shape:
             self._free(planar)
-            known = self._contexts[planar] = shape, self._scaler.context(*shape, planar=planar)
+            known = self._contexts[planar] = (
+                shape,
+                self._scaler.context(*shape, planar=planar, flags=self._flags),
+            )
         targets = [(slot.ctypes.data, stride)]
         if planar:
             u = targets[0][0] + size[1] * stride
@@ -265,19 +272,22 @@ class FrameConverter:
         self._graph, self._graph_key = None, ()
 
 
-def _colours(frame: VideoFrame) -> tuple[ColourSpace, ColourRange]:
+def default_colour_space(width: int, height: int) -> ColourSpace:
+    """Returns the colour space that players assume for untagged video of this size."""
+    return ColourSpace.BT709 if width >= 1280 or height >= 720 else ColourSpace.BT601
+
+
+def frame_colours(frame: VideoFrame) -> tuple[ColourSpace, ColourRange]:
     """Returns the colour space and range of a decoded frame, using players' defaults if unset.
 
-    The defaults are BT.709 from 1280 x 720 and BT.601 below, with limited range. JPEG's ``yuvj``
-    formats are full range, and RGB formats are sRGB.
+    The default range is limited. JPEG's ``yuvj`` formats are full range, and RGB formats are sRGB.
     """
     name = frame.format.name
     if frame.format.is_rgb:
         return ColourSpace.SRGB, ColourRange.FULL
     space = _SPACES.get(int(frame.colorspace))
     if space is None or space is ColourSpace.SRGB:
-        large = frame.width >= 1280 or frame.height >= 720
-        space = ColourSpace.BT709 if large else ColourSpace.BT601
+        space = default_colour_space(frame.width, frame.height)
     implied = ColourRange.FULL if name.startswith("yuvj") else ColourRange.LIMITED
     return space, _RANGES.get(int(frame.color_range), implied)
 
@@ -392,12 +402,13 @@ class _Scaler:
         full: ColourRange,
         *,
         planar: bool,
+        flags: int,
     ) -> int:
         # I420 keeps the matrix and the range. swscale would narrow the range of a "yuvj" format.
         source = self._format((name.replace("yuvj", "yuv") if planar else name).encode())
         target = self._format(b"yuv420p" if planar else b"bgr24")
         context: int | None = self._create(
-            *(width, height, source, to_width, to_height, target), _BICUBIC, None, None, None
+            *(width, height, source, to_width, to_height, target), flags, None, None, None
         )
         if not context:
             raise CaptureError(f"cannot convert {width}x{height} {name} frames")

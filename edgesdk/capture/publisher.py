@@ -208,13 +208,14 @@ class Publisher:
         recorder, where = self.recorder, picture.recorded
         if recorder is None or where is None:
             return
-        utc_ns = recorder.taken_ns(where)
+        to_utc_ns = time.time_ns() - time.monotonic_ns()
+        utc_ns = picture.taken_ns + to_utc_ns if picture.taken_ns else recorder.taken_ns(where)
         properties = FrameProperties(
             width=picture.width,
             height=picture.height,
             format=PixelFormat.BGR,
             stride=0,
-            capture_mono_ns=utc_ns + time.monotonic_ns() - time.time_ns(),
+            capture_mono_ns=utc_ns - to_utc_ns,
             capture_utc_ns=utc_ns,
             frame_rate=picture.frame_rate or self._rate(),
         )

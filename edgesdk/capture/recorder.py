@@ -203,7 +203,7 @@ class Recorder:
         return place
 
     def taken_ns(self, place: FramePlace) -> int:
-        """Returns the UTC arrival time of the frame at *place*."""
+        """Returns the UTC time of the frame at *place* according to its file."""
         return time.time_ns() if place.file is None else place.file.began_ns + place.file_us * 1000
 
     def note(

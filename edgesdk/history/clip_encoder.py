@@ -12,7 +12,8 @@ import av
 import cv2
 import numpy as np
 
-from edgesdk.capture.picture import FrameConverter, is_turned
+from edgesdk.capture.picture import FrameConverter, default_colour_space, frame_colours, is_turned
+from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import HistoryError
 from edgesdk.history.overlay import Overlay, OverlayBox, boxes_at
 
@@ -20,6 +21,9 @@ CLOCK = Fraction(1, 90_000)
 """The time base of clips."""
 
 _FONT = cv2.FONT_HERSHEY_SIMPLEX
+# For the scaler (SWS_CS_*), and for a stream's tags (AVColorSpace, AVColorRange).
+_MATRICES = {ColourSpace.BT709: (1, 1), ColourSpace.BT601: (5, 6)}
+_LIMITED_RANGE = 1
 
 
 class ClipEncoder:
@@ -55,8 +59,11 @@ class ClipEncoder:
         context.width, context.height = self._size
         context.pix_fmt, context.time_base = "yuv420p", CLOCK
         context.gop_size, context.thread_count = max(1, round(2 * rate)), 2
+        # Some players ignore the tag, so the matrix is the one that they assume for this size.
+        self._space = default_colour_space(*self._size)
+        context.colorspace, context.color_range = _MATRICES[self._space][1], _LIMITED_RANGE
         self._scaler = av.video.reformatter.VideoReformatter()
-        self._converter = FrameConverter()
+        self._converter = FrameConverter(accurate=True)
         weakref.finalize(self, self._converter.close)  # also if the clip is aborted
 
     def begin(self, size: tuple[int, int], start_us: int, end_us: int) -> None:
@@ -71,19 +78,20 @@ class ClipEncoder:
     def add(self, frame: Any, tick: int, utc_us: int) -> None:
         """Encodes *frame*, which is shown at *tick* of :data:`CLOCK`."""
         boxes = boxes_at(self._overlay, utc_us / 1000)
-        if is_turned(frame):
-            frame = av.VideoFrame.from_ndarray(self._converter.pixels(frame).copy(), "bgr24")
-        if self._overlay_of is not None or self._inner != self._size:
-            pixels = self._scaler.reformat(frame, *self._inner, "bgr24").to_ndarray().copy()
+        space, levels = frame_colours(frame)
+        is_unchanged = self._overlay_of is None and self._inner == self._size
+        if is_unchanged and space is self._space and not is_turned(frame):
+            source_range = "JPEG" if levels is ColourRange.FULL else "MPEG"
+            frame = self._as_yuv(frame, source_range)
+        else:
+            pixels: Any = self._converter.pixels(frame)
+            if pixels.shape[1::-1] != self._inner:
+                pixels = cv2.resize(pixels, self._inner, interpolation=cv2.INTER_AREA)
             for box in boxes:
                 _draw(pixels, box)
             left, top = ((a - b) // 2 for a, b in zip(self._size, self._inner, strict=True))
             padded = np.pad(pixels, ((top, top), (left, left), (0, 0))) if left or top else pixels
-            frame = av.VideoFrame.from_ndarray(padded, "bgr24").reformat(format="yuv420p")
-        else:
-            frame = self._scaler.reformat(
-                frame, *self._size, "yuv420p", dst_color_range="MPEG", interpolation="AREA"
-            )
+            frame = self._as_yuv(av.VideoFrame.from_ndarray(padded, "bgr24"), "JPEG")
         frame.pts, frame.time_base = tick, CLOCK
         frame.pict_type = av.video.frame.PictureType.NONE  # or MJPEG would give only key frames
         self._write(frame)
@@ -91,6 +99,20 @@ class ClipEncoder:
     def close(self) -> None:
         """Writes the frames that the encoder still holds."""
         self._write(None)
+
+    def _as_yuv(self, frame: Any, source_range: str) -> Any:
+        """Converts an RGB frame, or one in the clip's colour space, to the clip's format."""
+        matrix = _MATRICES[self._space][0]
+        return self._scaler.reformat(
+            frame,
+            *self._size,
+            "yuv420p",
+            src_colorspace=matrix,
+            dst_colorspace=matrix,
+            src_color_range=source_range,
+            dst_color_range="MPEG",
+            interpolation="AREA",
+        )
 
     def _write(self, frame: Any) -> None:
         for packet in self._stream.encode(frame):

@@ -18,6 +18,7 @@ from edgesdk.durations import format_time
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.archive import SECOND, Archive
 from edgesdk.history.clip_encoder import CLOCK, ClipEncoder
+from edgesdk.history.frame_times import FrameTimes
 from edgesdk.history.open_gop import preceding_gop
 from edgesdk.history.overlay import Overlay
 from edgesdk.history.pictures import displayed_size
@@ -26,33 +27,40 @@ PLAYABLE = ("h264", "hevc", "av1", "vp9")
 """The codecs that ordinary players accept in MP4."""
 
 _GAP_US = 2_000_000
+_CONTEXT_NS = 60 * SECOND  # of the index around a clip, which may begin at an earlier key frame
 _MP4 = {"movflags": "faststart", "video_track_timescale": str(CLOCK.denominator)}
 
 
 class VideoSegment(NamedTuple):
     """Describes the part of a recorded file that a clip needs, from *first_us* up to *end_us*.
 
-    Those are times in the file, whose time 0 is *origin_us* in UTC microseconds. *step_us* is its
-    usual frame interval, and *size* the width and height in the index.
+    Those are times in the file, as is *step_us*, its usual frame interval; *times* converts them to
+    real time. *size* is the width and height in the index.
     """
 
     path: Path
-    origin_us: int
+    times: FrameTimes
     first_us: int
     end_us: int
     step_us: int
     size: tuple[int, int]
 
+    @property
+    def real_step_us(self) -> int:
+        """Returns the usual frame interval in real time."""
+        return max(1, round(self.step_us * self.times.rate))
+
     def is_followed_by(self, later: VideoSegment) -> bool:
         """Returns whether *later* continues this segment without a gap."""
-        apart_us = later.origin_us + later.first_us - self.origin_us - self.end_us
-        return abs(apart_us) <= max(_GAP_US, self.step_us)
+        apart_us = later.times.captured_us(later.first_us) - self.times.captured_us(self.end_us)
+        return abs(apart_us) <= max(_GAP_US, self.real_step_us)
 
 
 class ClipFacts(NamedTuple):
     """Describes a written clip.
 
-    *marks* has, for each segment, its start in the clip in seconds and in UTC milliseconds.
+    *marks* pairs seconds in the clip with capture times in UTC milliseconds: at each segment's
+    start, and wherever their difference changes.
     *reencoded* is why it is no stream copy, or empty. *gaps* counts the periods without video,
     which are left out. *damaged* names files that could not be read completely.
     """
@@ -75,16 +83,24 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
         )
     found = []
-    for hour, rows in archive.indexes(camera, start_ns, end_ns):
+    previous: FrameTimes | None = None
+    for hour, rows in archive.indexes(camera, start_ns - _CONTEXT_NS, end_ns + _CONTEXT_NS):
         rows = rows[np.lexsort((rows["file_us"], rows["file_ms"]))]
-        for part in np.split(rows, np.flatnonzero(np.diff(rows["file_ms"])) + 1):
+        for file_rows in np.split(rows, np.flatnonzero(np.diff(rows["file_ms"])) + 1):
+            frame_times = FrameTimes(file_rows)
+            if previous is not None:
+                previous.end_before(frame_times)
+            previous = frame_times
+            part = file_rows[(file_rows["utc_ns"] >= start_ns) & (file_rows["utc_ns"] < end_ns)]
+            if not len(part):
+                continue
             first, times = part[0], part["file_us"].astype(np.int64)
             step_us = 1e6 / first["rate"] if 0.1 <= first["rate"] <= 1000 else 1e5
             step_us = max(1, int(np.median(np.diff(times)) if len(times) > 1 else step_us))
             found.append(
                 VideoSegment(
                     hour.folder / video_name(int(first["file_ms"])),
-                    int(first["utc_ns"]) // 1000 - int(times[0]),
+                    frame_times,
                     int(times[0]),
                     int(times[-1]) + step_us,
                     step_us,
@@ -100,7 +116,7 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             f"camera {camera} has no video from {format_time(start_ns)} to "
             f"{format_time(end_ns)}: {hint}"
         )
-    return sorted(found, key=lambda segment: segment.origin_us + segment.first_us)
+    return sorted(found, key=lambda segment: segment.times.captured_us(segment.first_us))
 
 
 def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes] | None:
@@ -150,7 +166,8 @@ def write_clip(
             if reason:
                 readable = _as_displayed(readable)
                 size = max((one.size for one in readable), key=lambda size: size[0] * size[1])
-                encoder = ClipEncoder(output, size, readable[0].step_us, overlay, preview=preview)
+                step_us = readable[0].real_step_us
+                encoder = ClipEncoder(output, size, step_us, overlay, preview=preview)
             for number, segment in enumerate(readable):
                 progress(number / len(readable))
                 with _reading(segment, damaged) as video:
@@ -168,7 +185,7 @@ def write_clip(
         raise HistoryError(f"{readable[0].path} is damaged: no frame of that period can be read")
     return ClipFacts(
         clock.marks,
-        (clock.end_us - clock.shift_us) / 1000,
+        clock.marks[-1][1] + clock.end_us / 1000 - clock.marks[-1][0] * 1000,
         clock.end_us / 1e6,
         "h264" if reason else codec,
         reason,
@@ -221,20 +238,21 @@ class _ClipClock:
 
     def begin(self, segment: VideoSegment, first_us: int) -> None:
         """Begins *segment*, whose first frame is shown at *first_us* of its file."""
-        utc_us = segment.origin_us + first_us
+        utc_us = segment.times.shown_us(first_us)
         # Arrival times jitter, and the clock may have been set back.
         if not self.continues(segment) or utc_us + self.shift_us < self.end_us:
             self.shift_us = self.end_us - utc_us
         self.gaps += self._segment is not None and not self.continues(segment)
         self._segment = segment
-        self.marks.append(((utc_us + self.shift_us) / 1e6, utc_us / 1000))
+        for shown_us, captured_us in segment.times.marks(first_us, segment.end_us):
+            self.marks.append(((shown_us + self.shift_us) / 1e6, captured_us / 1000))
 
     def ticks(self, file_us: int, *, shown: bool = True) -> int:
         """Converts a time in the current file to the clip's time base."""
         assert self._segment is not None
-        clip_us = self._segment.origin_us + file_us + self.shift_us
+        clip_us = self._segment.times.shown_us(file_us) + self.shift_us
         if shown:
-            self.end_us = max(self.end_us, clip_us + self._segment.step_us)
+            self.end_us = max(self.end_us, clip_us + self._segment.real_step_us)
         return round(clip_us * CLOCK.denominator / 1e6)
 
 
@@ -310,7 +328,7 @@ def _copy(
         copy = av.Packet(bytes(packet))  # the reader still needs the original's times
         copy.stream, copy.time_base = output.streams[0], CLOCK
         copy.dts, copy.pts = clock.last_tick, max(clock.ticks(shown_us), clock.last_tick)
-        copy.duration = max(1, round(segment.step_us * CLOCK.denominator / 1e6))
+        copy.duration = max(1, round(segment.real_step_us * CLOCK.denominator / 1e6))
         copy.is_keyframe = packet.is_keyframe
         output.mux_one(copy)
 
@@ -323,13 +341,13 @@ def _encode(
         shown_us = _microseconds(frame.pts, video.streams.video[0].time_base)
         if not segment.first_us <= shown_us <= segment.end_us - segment.step_us // 2:
             continue
+        captured_us = segment.times.captured_us(shown_us)
         if not begun:
             begun = True
             clock.begin(segment, shown_us)
-            utc_us = segment.origin_us + shown_us, segment.origin_us + segment.end_us
-            encoder.begin(segment.size, *utc_us)
+            encoder.begin(segment.size, captured_us, segment.times.captured_us(segment.end_us))
         clock.last_tick = max(clock.ticks(shown_us), clock.last_tick + 1)
-        encoder.add(frame, clock.last_tick, segment.origin_us + shown_us)
+        encoder.add(frame, clock.last_tick, captured_us)
 
 
 def _frames(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:

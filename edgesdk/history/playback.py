@@ -84,9 +84,9 @@ class ClipStore:
             clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
         finally:
             self._players.release()
-        # Half an interval early, because the next frame's time is only approximately known.
+        # Just after the last frame, because the next may have arrived in the same burst.
         last = segments[-1]
-        next_ms = (last.origin_us + last.end_us - last.step_us // 2) / 1000
+        next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
         return {**clip, "start_ms": at / 1e6, "next_ms": next_ms}
 
     def export(
@@ -191,10 +191,10 @@ def _first_stretch(
         if its is None:
             continue
         wanted, is_copied = its, its[0] in codecs
-        frames = max(1, (transcoded_us - length_us) // segment.step_us)
+        frames = max(1, (transcoded_us - length_us) // segment.real_step_us)
         end_us = min(segment.end_us, segment.first_us + frames * segment.step_us)
         found.append(segment if is_copied else segment._replace(end_us=end_us))
-        length_us += segment.end_us - segment.first_us
+        length_us += round((segment.end_us - segment.first_us) * segment.times.rate)
         if length_us >= (_COPIED_US if is_copied else transcoded_us):
             break
     return found or list(segments[:1])

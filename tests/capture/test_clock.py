@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgesdk.capture.clock import ArrivalClock, Backoff, MediaTime, Pace
+from edgesdk.capture.clock import ArrivalClock, Backoff, MediaTime, Pace, PacketClock
 
 MS = 1_000_000
 
@@ -186,3 +186,16 @@ def test_a_recordings_time_goes_forwards_without_jumps(
     media = MediaTime()
     times = [media.place(None if s is None else s * MS, 100 * MS) for s in stamps]
     assert np.diff(times).tolist() == [step * MS for step in steps]
+
+
+@pytest.mark.parametrize("stamped_ms", [67, 100, 150])
+def test_undecoded_packets_follow_real_time_in_display_order(stamped_ms: int) -> None:
+    clock, taken = PacketClock(), {}
+    order = [0, *(first + step for first in range(0, 300, 3) for step in (3, 1, 2))]
+    for position, number in enumerate(order):
+        now_ns = 5000 * MS + max(order[: position + 1]) * 100 * MS
+        stamps = number * stamped_ms * MS, (position - 1) * stamped_ms * MS
+        taken[number] = clock.taken(*stamps, now_ns)
+    times = np.array([taken[number] for number in range(301)])
+    assert (np.diff(times) > 1000).all()
+    assert np.abs(times - 5000 * MS - np.arange(301) * 100 * MS)[50:].max() < 300 * MS

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -67,15 +67,25 @@ def seen(start_ns: int, seconds: int, tracks: Mapping[int, str]) -> list[tuple[i
 
 
 def record(
-    camera: Path, start_ns: int, seconds: int, codec: str = "libx264", scale: int = 1
+    camera: Path,
+    start_ns: int,
+    seconds: int,
+    codec: str = "libx264",
+    scale: int = 1,
+    *,
+    stamped_fps: int = 10,
+    arrival: Callable[[np.ndarray], np.ndarray] = lambda utc_ns: utc_ns,
 ) -> Path:
-    """Adds a segment with ten frames per second that show :func:`box_at`."""
+    """Adds a segment with ten frames per second that show :func:`box_at`.
+
+    The camera stamps them as *stamped_fps*, and the index has the *arrival* of their true times.
+    """
     folder, file_ms = hour_folder(camera, start_ns), start_ns % HOUR // 10**6
     folder.mkdir(parents=True, exist_ok=True)
     file, times = folder / video_name(file_ms), start_ns + np.arange(10 * seconds) * 10**8
     options = {"movflags": "frag_every_frame+empty_moov+delay_moov", "use_editlist": "0"}
     with av.open(str(file), "w", options=options) as output:
-        stream = output.add_stream(codec, rate=10, options=_OPTIONS[codec])
+        stream = output.add_stream(codec, rate=stamped_fps, options=_OPTIONS[codec])
         stream.width, stream.height = SIZE[0] * scale, SIZE[1] * scale
         stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
         for number, utc_ns in enumerate(times.tolist()):
@@ -83,7 +93,7 @@ def record(
             x1, y1, x2, y2 = (scale * corner for corner in box_at(utc_ns))
             image[y1:y2, x1:x2] = 230
             frame = av.VideoFrame.from_ndarray(image, "bgr24")
-            frame.pts, frame.time_base = number, Fraction(1, 10)
+            frame.pts, frame.time_base = number, Fraction(1, stamped_fps)
             output.mux(stream.encode(frame))
         output.mux(stream.encode())
     rows = np.zeros(len(times), FRAME_ROW)
@@ -93,7 +103,7 @@ def record(
     rows["file_us"], rows["key"] = zip(*found, strict=True)
     rows["file_ms"], rows["rate"], rows["incarnation"] = file_ms, 10, 1
     rows["width"], rows["height"] = SIZE[0] * scale, SIZE[1] * scale
-    rows["utc_ns"], rows["mono_ns"], rows["sequence"] = times, times, times // 10**8
+    rows["utc_ns"], rows["mono_ns"], rows["sequence"] = *[arrival(times)] * 2, times // 10**8
     with (folder / FRAMES_FILE).open("ab") as index:
         index.write(rows.tobytes())
     return file
