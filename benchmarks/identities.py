@@ -1,153 +1,118 @@
-"""Measures re-identification between views that are cut from one wide video.
+"""Measures re-identification between two real cameras of Market-1501 (Zheng et al., 2015).
 
-usage: python benchmarks/identities.py vtest.avi
+usage: python benchmarks/identities.py MARKET [--cameras c1 c3] [--calibrate] MODEL...
 
-The video is one of OpenCV's samples (Debian: opencv-doc). vtest_people.npz has model-labelled boxes
-and identities at 5 FPS, which replace the detector; about a quarter of the people are missing. The
-embedder is that of examples/identify.py: the colours of clothes.
+MARKET is a folder with the dataset's images, which may not be redistributed. In each scene, 30
+people pass one camera; four in five of them, and strangers, then pass the other. A track is three
+consecutive crops. Thresholds are chosen with --calibrate on the people with even numbers; the
+figures are of those with odd numbers.
 """
 
 from __future__ import annotations
 
+import argparse
 import random
-import sys
 from collections import Counter, defaultdict
 from itertools import combinations
 from pathlib import Path
-from runpy import run_path
-from typing import Any, NamedTuple
 
-import av
+import cv2
 import numpy as np
 
-from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.identity.directory import SECOND, CameraIdentities, IdentityDirectory
 from edgesdk.identity.travel import TravelTimes
-from edgesdk.values import Detections
+from edgesdk.inference import discover, open_session
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.codec import Codec
 
-colours = run_path(str(Path(__file__).parents[1] / "examples" / "identify.py"))["colours"]
+FPS, SCENES, PEOPLE = 5, 20, 30
+APART, STAY, DELAY = 11, 18, 25  # frames between people, in view, and between the cameras
+MAX_SPAN = 150  # of a track's crops, in the dataset's frames
 
-
-def random_cuts(least: int, most: int) -> list[list[tuple[int, int]]]:
-    """Returns 30 ways to cut the film into two or three views, each from a column to another. They
-    reach into their neighbours by *least* to *most* columns in all."""
-    draw = random.Random(20261225).randint  # not the cuts by which the rules were chosen
-    cuts = []
-    for n in range(30):
-        edges = [draw(300, 520)] if n % 3 else [draw(240, 340), draw(480, 580)]
-        over = draw(least, most) // len(edges)
-        lefts = [draw(0, 60), *(x - over for x in edges)]
-        cuts.append(list(zip(lefts, [*(x + over for x in edges), draw(710, 768)], strict=True)))
-    return cuts
+Tracks = dict[tuple[str, int], list[np.ndarray]]
+"""Three embeddings by camera and person."""
 
 
-CUTS = {"the views overlap": random_cuts(40, 130), "they do not": random_cuts(-45, -12)}
+def track_files(market: Path, cameras: list[str]) -> dict[tuple[str, int], tuple[Path, ...]]:
+    """Returns the first three consecutive crops of each camera and person."""
+    sequences = defaultdict(dict)
+    for file in sorted(market.rglob("*_c?s?_*.jpg"), key=lambda file: file.name):
+        person, sequence, frame = file.stem.split("_")[:3]
+        if int(person) > 0 and sequence[:2] in cameras:
+            sequences[sequence, int(person)].setdefault(int(frame), file)
+    tracks = {}
+    for (sequence, person), files in sequences.items():
+        frames = list(files)
+        for three in zip(frames, frames[1:], frames[2:], strict=False):
+            if three[2] - three[0] <= MAX_SPAN:
+                tracks.setdefault((sequence[:2], person), tuple(files[frame] for frame in three))
+    return tracks
 
 
-class Observation(NamedTuple):
-    """What a camera saw at *now* ns: its tracks, with an embedding and the person's letter each."""
-
-    now: int
-    tracks: list[int]
-    embeddings: list[Any]
-    people: list[str]
-
-
-class CameraView:
-    """Follows a camera that sees the film from column *left* to *right*, in tracks of its own."""
-
-    def __init__(self, left: int, right: int) -> None:
-        self.left, self.right = left, right
-        self.seen: list[Observation] = []
-        self._tracker = ByteTrack(
-            high=0.5, low=0.1, start=0.6, overlap=0.2, lost_ns=2 * SECOND, confirm=2
-        )
-
-    def look(self, number: int, image: Any, whole: Any, names: Any) -> None:
-        """Sees frame *number*, where people with *names* are in the boxes *whole*."""
-        boxes = whole.clip([self.left, 0, self.left, 0], [self.right, 576, self.right, 576])
-        visible = boxes[:, 2] - boxes[:, 0] > 0.45 * (whole[:, 2] - whole[:, 0])
-        count = int(visible.sum())
-        people = Detections(
-            (boxes[visible] - [self.left, 0, self.left, 0]).astype(np.float32),
-            np.ones(count, np.float32),
-            np.zeros(count, np.int32),
-            ("person",) * count,
-        ).with_attribute("who", tuple(names[visible].tolist()))
-        now = 1000 * SECOND + number * SECOND // 10
-        info = FrameInfo(number, 1, now, now, self.right - self.left, 576)
-        tracks = self._tracker.step(people, info)
-        ids = [] if tracks.track_ids is None else tracks.track_ids.tolist()
-        embeddings = colours(image[:, self.left : self.right], tracks)
-        self.seen.append(Observation(now, ids, embeddings, [*tracks.attributes["who"]]))
+def embed(card: ModelCard, files: dict[tuple[str, int], tuple[Path, ...]]) -> Tracks:
+    variant = card.variants[0]
+    backend = next(entry.backend for entry in discover() if entry.name in variant.backends)
+    session = open_session(backend, card.model_file(variant))
+    codec = Codec(card, variant, session.describe())
+    tracks: Tracks = defaultdict(list)
+    for key, crops in files.items():
+        for crop in crops:
+            feeds, geometries = codec.encode([(cv2.imread(str(crop)), "BGR", None)])
+            tracks[key].append(codec.decode(session.infer(feeds), geometries)[0].vector)
+    session.unload()
+    return tracks
 
 
-def watch(film: str) -> dict[str, list[list[CameraView]]]:
-    """Shows the film to all views of all cuts."""
-    cuts = {name: [[CameraView(*at) for at in cut] for cut in cuts] for name, cuts in CUTS.items()}
-    views = [view for each in cuts.values() for cut in each for view in cut]
-    truth = np.load(Path(__file__).with_name("vtest_people.npz"))
-    with av.open(film) as opened:
-        for number, frame in enumerate(opened.decode(video=0)):
-            if number % 2 == 0:
-                there = truth["frame"] == number
-                image = frame.to_ndarray(format="bgr24")
-                for view in views:
-                    view.look(
-                        number, image, truth["box"][there], truth["person"][there].astype(str)
-                    )
-    return cuts
+def play(tracks: Tracks, casts: dict[str, list[int]], threshold: float | None) -> Counter[str]:
+    """Identifies the people who pass each camera, and counts the right and wrong pairs."""
+    directory = IdentityDirectory(TravelTimes(), 300 * SECOND, similarity=threshold)
+    views = {camera: CameraIdentities(camera, directory) for camera in casts}
+    identity = {}
+    for frame in range(max(map(len, casts.values())) * APART + STAY + DELAY):
+        now_ns = 1000 * SECOND + frame * SECOND // FPS
+        for delay, (camera, cast) in zip((0, DELAY), casts.items(), strict=True):
+            ages = {person: frame - delay - place * APART for place, person in enumerate(cast)}
+            people = [person for person, age in ages.items() if 0 <= age < STAY]
+            due = [people[row] for row in views[camera].due(people, now_ns)]
+            vectors = {person: tracks[camera, person][ages[person] * 3 // STAY] for person in due}
+            names = views[camera].identify(people, vectors, now_ns)
+            identity |= {(camera, p): name for p, name in zip(people, names, strict=True) if name}
+    pairs = [a[1] == b[1] for a, b in combinations(identity, 2) if identity[a] == identity[b]]
+    possible = len(set.intersection(*map(set, casts.values())))
+    return Counter(right=sum(pairs), wrong=len(pairs) - sum(pairs), possible=possible)
 
 
-def play(views: list[CameraView], everywhere: bool) -> Counter[str]:
-    """Gives the tracks of all *views* identities, and counts which are right."""
-    directory = IdentityDirectory(TravelTimes(), 300 * SECOND, everywhere=everywhere)
-    cameras = [CameraIdentities(f"camera-{n}", directory) for n in range(len(views))]
+def measure(tracks: Tracks, people: list[int], threshold: float | None) -> str:
+    """Returns the recognised people and the wrong pairs of all scenes, as table cells."""
     counts: Counter[str] = Counter()
-    identity: dict[tuple[int, int], str] = {}
-    votes: dict[tuple[int, int], Counter[str]] = defaultdict(Counter)
-    for moment in zip(*(view.seen for view in views), strict=True):
-        for n, seen in enumerate(moment):
-            wanted = cameras[n].due(seen.tracks, seen.now)
-            counts += Counter(frames=bool(seen.tracks), looked=bool(wanted))
-            vectors = {seen.tracks[at]: seen.embeddings[at] for at in wanted}
-            names = cameras[n].identify(seen.tracks, vectors, seen.now)
-            for track, name, person in zip(seen.tracks, names, seen.people, strict=True):
-                votes[n, track][person] += 1
-                if name is not None:
-                    identity[n, track] = name
-    # Tracks in which the tracker took one for another do not count, nor do those under a second.
-    person = {
-        track: who
-        for track in votes
-        for who, n in votes[track].most_common(1)
-        if who != "?" and n >= max(5, 0.7 * votes[track].total())
-    }
-    identity = {track: identity.get(track, str(track)) for track in person}  # or it was missed
-    possible, known = set(), set()
-    for pair in combinations(person, 2):
-        same, equal = (len({of[track] for track in pair}) == 1 for of in (person, identity))
-        possible |= set(pair) if same else set()
-        known |= set(pair) if same and equal else set()
-        counts["right"] += same and equal
-        counts["wrong"] += equal and not same
-    return counts + Counter(known=len(known), possible=len(possible))
+    cameras = sorted({camera for camera, _ in tracks})
+    for seed in range(SCENES):
+        chosen = random.Random(seed).sample(people, PEOPLE + PEOPLE // 5)
+        later = [chosen[PEOPLE + n // 5] if n % 5 == 4 else chosen[n] for n in range(PEOPLE)]
+        first, second = cameras if seed % 2 else cameras[::-1]
+        counts += play(tracks, {first: chosen[:PEOPLE], second: later}, threshold)
+    wrong = counts["wrong"] / max(1, counts["wrong"] + counts["right"])
+    return f"{counts['right'] / counts['possible']:.0%} | {wrong:.0%}"
 
 
 def main() -> None:
-    (film,) = sys.argv[1:] or sys.exit(__doc__)
-    print("| | looking | known again | wrong pairs | frames looked at |\n|---|---|---|---|---|")
-    for name, cuts in watch(film).items():
-        for everywhere in (False, True):
-            n = sum((play(views, everywhere) for views in cuts), Counter())
-            wrong = n["wrong"] / (n["wrong"] + n["right"])
-            print(
-                f"| {name} | {'everywhere' if everywhere else 'a few times'} "
-                f"| {n['known'] / n['possible']:.1%} | {wrong:.0%} "
-                f"| 1 in {n['frames'] / n['looked']:.1f} |",
-                flush=True,
-            )
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("market", type=Path)
+    parser.add_argument("models", nargs="+")
+    parser.add_argument("--cameras", nargs=2, default=["c1", "c3"])
+    parser.add_argument("--calibrate", action="store_true")
+    options = parser.parse_args()
+    files = track_files(options.market, options.cameras)
+    in_both = Counter(person for _, person in files)
+    people = [p for p, count in in_both.items() if count == 2 and p % 2 != options.calibrate]
+    print(f"{len(people)} people\n| Model | Threshold | Recognised | Wrong pairs |")
+    for name in options.models:
+        card = ModelRegistry().resolve(name)
+        tracks = embed(card, {key: crops for key, crops in files.items() if key[1] in people})
+        sweep = [round(0.4 + step * 0.025, 3) for step in range(14)]
+        for threshold in sweep if options.calibrate else [card.similarity, None]:
+            cells = measure(tracks, people, threshold)
+            print(f"| {name} | {threshold or 'learnt'} | {cells} |", flush=True)
 
 
 if __name__ == "__main__":

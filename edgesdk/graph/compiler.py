@@ -71,7 +71,7 @@ def execution_id(
     return _digest(["edgesdk.execution/1", operator, *ran])
 
 
-_TASKS = {"infer": "raw", "appearance": "embed"}
+_TASKS = {"infer": "raw", "appearance": "embed", "track_sample": "embed", "identify": "embed"}
 
 
 def compile_applications(
@@ -173,6 +173,14 @@ class _Compiler:
         return card
 
 
+def _with_threshold(node: GraphNode, embedder: Card) -> GraphNode:
+    """Applies the match threshold of the *embedder*, unless the application sets one."""
+    if node.params["similarity"] is not None:
+        return node
+    threshold = getattr(embedder, "similarity", None)  # optional for other implementations of Card
+    return replace(node, params={**node.params, "similarity": threshold})
+
+
 def _name_of(node: GraphNode, outputs: Mapping[str, Any]) -> str | None:
     return next((name for name, output in outputs.items() if output.node is node), None)
 
@@ -223,6 +231,8 @@ class _Adding:
         card = self.compiler.card_of(node) if node.model is not None else None
         if node.kind == "filter":
             self._check_classes(node)
+        if card is not None and node.role == "stateful":  # a part of identify
+            node, card = _with_threshold(node, card), None
         inputs = tuple(self.found[id(n)] for n in node.inputs)
         if card is not None and card.backbone is not None:
             if "regions" in node.params:

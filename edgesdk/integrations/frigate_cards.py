@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from edgesdk.errors import ModelInvalid
 from edgesdk.models.file_format import BACKENDS, EDGE_TPU, Signature, TensorShape
+from edgesdk.models.input_range import convention_of, input_range
 from edgesdk.models.postprocess.detection import boxes_of_strides
 
 _BEST = {"score": 0.4, "max_detections": 20}
@@ -198,6 +199,11 @@ def _inputs(file: VariantFile, form: InputForm, size: tuple[int, int]) -> list[d
     scale = form.scale if form.dtype == "float32" else usual_scale(form.model_type)
     if floats and scale != 1:
         image["scale"] = scale
+    elif tensor and tensor.quantisation and tensor.dtype in ("uint8", "int8"):
+        convention = convention_of(MODEL_TYPES[form.model_type]["kind"])
+        real = input_range(tensor.dtype, tensor.quantisation, convention)
+        if convention and not real.is_plain:
+            image["mean"], image["scale"] = real.normalisation
     if form.model_type != "dfine":
         return [image]
     sizes = {"name": "orig_target_sizes", "shape": [1, 2], "dtype": "int64", "constant": list(size)}

@@ -153,6 +153,11 @@ class ModelCard:
         said = [doc.name, doc.task, variants, self.decode, labels, extra]
         return hashlib.sha256(msgspec.msgpack.encode(said, order="deterministic")).hexdigest()
 
+    @property
+    def similarity(self) -> float | None:
+        """Returns an embedder's match threshold; None if the card has none."""
+        return self.document.similarity
+
     def sha256_of(self, variant: Variant) -> str:
         """Returns the variant's fingerprint, lower case: the card's, else of the file's bytes."""
         if variant.sha256:
@@ -287,6 +292,8 @@ def _check_document(doc: CardDocument, decode: Decode, mistakes: Mistakes) -> No
     for keys, path in paths:
         if path is not None and (wrong := path_problem(path)):
             _add(mistakes, keys, wrong)
+    if doc.similarity is not None and doc.task != "embed":
+        _add(mistakes, ("similarity",), f'only task = "embed" has a similarity, not {doc.task!r}')
     if not doc.inputs and any(v.inputs is None for v in doc.variants):
         _add(mistakes, (), "[[inputs]] is missing: the model's input tensors")
 

@@ -25,10 +25,19 @@ from edgesdk.inference import (
     open_session,
 )
 from edgesdk.inference.backend import first_device
+from edgesdk.models.input_range import (
+    CAFFE,
+    IMAGENET,
+    UNIT,
+    Normalisation,
+    convention_of,
+    input_range,
+)
 from edgesdk.models.labels import parse_labels
 from edgesdk.models.metadata import ExportedFacts, facts_of, metadata_beside
 from edgesdk.models.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.postprocess.outputs import real_values
+from edgesdk.models.signature import input_quantisation
 
 _COCO = Path(__file__).parent / "catalogue" / "coco.txt"  # "id name" on each line
 _EDGE_TPU = "_edgetpu.tflite"  # what edgetpu_compiler makes of ".tflite"
@@ -331,6 +340,8 @@ class _Drafting:
         zoo = plain or (ir and not yolo)
         channels = self._shape[self._layout.index("C") - 4]
         colour = "GRAY" if channels == 1 else facts.colour or ("BGR" if zoo else "RGB")
+        normalisation, quantised_lines = self._quantised(image, decoding, channels)
+        colour = "BGR" if normalisation is CAFFE else colour
         colour = str(pixels.get("colour", colour)) if channels == 3 else colour
         colour += "A" if channels == 4 else ""
         resize = facts.resize or pixels.get("resize") or self._resize(decoding, yolo=yolo)
@@ -354,7 +365,7 @@ class _Drafting:
                 lines.append(f"scale = {_toml(facts.scale or 255.0)}")
             elif not facts.mean and not zoo:
                 lines += self._usual_scale(decoding)
-        lines.append("")
+        lines += [*quantised_lines, ""]
         for spec in tensors:
             if spec is image:
                 continue
@@ -372,6 +383,41 @@ class _Drafting:
             ]
         return lines
 
+    def _quantised(
+        self, image: TensorSpec, decoding: OutputFormat, channels: int
+    ) -> tuple[Normalisation | None, list[str]]:
+        """Returns the normalisation of a quantised input, and the card's lines if it needs any."""
+        quantisation = image.quantisation or input_quantisation(self._file.path)
+        if image.dtype not in ("uint8", "int8") or quantisation is None:
+            return None, []
+        facts = self._facts
+        convention = convention_of(decoding.kind, decoding.options.get("version"))
+        if facts.mean or facts.scale:
+            convention = Normalisation(facts.mean or (0.0,), facts.scale or (1.0,))
+        elif facts.yolo:
+            convention = convention or UNIT
+        elif decoding.pixels.keys() & {"mean", "scale"}:
+            usual: dict[str, Any] = {"mean": 0.0, "scale": 1.0, **decoding.pixels}
+            convention = Normalisation(
+                *(tuple(np.ravel(usual[k]).tolist()) for k in ("mean", "scale"))
+            )
+        real = input_range(image.dtype, quantisation, convention, channels)
+        is_declared = facts.yolo or bool(facts.mean or facts.scale)
+        if not real.is_certain or not (real.is_plain or is_declared):
+            self._doubtful.append(
+                f"inputs.mean and scale ({real}, so {real.normalisation} is assumed; compare it "
+                "with the preprocessing in training, or run edgesdk models eval)"
+            )
+        if real.is_plain:
+            return None, []
+        mean, scale = real.normalisation
+        return real.normalisation, [
+            *([f"mean = {_toml(mean)}"] if any(mean) else []),
+            f"scale = {_toml(scale)}",
+            f"quantisation = {{ scale = {quantisation.scale!r}, "
+            f"zero_point = {quantisation.zero_point} }}",
+        ]
+
     def _usual_scale(self, decoding: OutputFormat) -> list[str]:
         """Returns the usual normalisation for this kind of model, since most files do not declare
         one.
@@ -387,7 +433,7 @@ class _Drafting:
         }:
             usual = ["scale = 255.0"]
         else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
-            usual = [f"mean = {_toml(_IMAGENET[0])}", f"scale = {_toml(_IMAGENET[1])}"]
+            usual = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
         self._doubtful.append(
             "inputs.mean and scale (the file has none, so common values are assumed; if few "
             "objects are detected, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
@@ -395,7 +441,6 @@ class _Drafting:
         return usual
 
 
-_IMAGENET = (123.675, 116.28, 103.53), (58.395, 57.12, 57.375)  # mean and scale
 _IMAGE_DTYPES = ("uint8", "int8", "float16", "float32")  # a model gets others all the same
 _KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
 

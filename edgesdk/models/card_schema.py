@@ -348,6 +348,9 @@ class CardDocument(_Table, frozen=True):
 
     *backbone* is the model, with the task ``raw``, whose outputs this one takes instead of images:
     a name, or a card's path relative to this one. All heads on one backbone share its inference.
+
+    *similarity* is an embedder's match threshold: the cosine similarity from which two cameras'
+    views show one person.
     """
 
     schema: Literal[1]
@@ -367,3 +370,4 @@ class CardDocument(_Table, frozen=True):
     backbone: Text | None = None
     class_quality: Annotated[dict[str, Unit], Meta(max_length=MAX_LABELS)] = {}
     quality_source: Text = ""
+    similarity: Annotated[float, Meta(ge=-1, le=1)] | None = None

@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, replace
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -35,11 +36,13 @@ from edgesdk.models.card_schema import (
     YoloX,
 )
 from edgesdk.models.features import FeatureEncoder
-from edgesdk.models.metadata import labels_of
+from edgesdk.models.input_range import UNIT, convention_of, input_range
+from edgesdk.models.metadata import facts_of, labels_of
 from edgesdk.models.postprocess.classification import classify, embed
 from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
 from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage, ResizedPlanes
+from edgesdk.models.signature import input_quantisation
 from edgesdk.values import Classification, Detections, Embedding, RawOutputs
 
 Value = Detections | Classification | Embedding | RawOutputs
@@ -73,7 +76,7 @@ class Codec:
         if spec is not None:
             if spec.decoded:
                 card, variant = _as_decoded(card, variant)
-            inputs = tuple(_as_taken(card, said, spec.inputs) for said in inputs)
+            inputs = tuple(_as_taken(card, variant, said, spec.inputs) for said in inputs)
         self.card = card
         self.variant = variant
         images = [said for said in inputs if said.constant is None]
@@ -82,6 +85,8 @@ class Codec:
                 f"{card.path}: a model needs exactly one image input; this card has {len(images)}"
             )
         self.input = images[0]
+        if spec is not None and card.document.backbone is None:
+            _check_normalisation(card, self.input, spec.metadata)
         self._constants = [said for said in inputs if said.constant is not None]
         self.features = None if card.document.backbone is None else FeatureEncoder(card, images)
         align = self.input.align or ("top-left" if isinstance(card.decode, YoloX) else "centre")
@@ -307,7 +312,9 @@ def _as_decoded(card: ModelCard, variant: Variant) -> tuple[ModelCard, Variant]:
     return replace(card, decode=thinned), msgspec.structs.replace(variant, outputs={})
 
 
-def _as_taken(card: ModelCard, said: InputTensor, tensors: Sequence[TensorSpec]) -> InputTensor:
+def _as_taken(
+    card: ModelCard, variant: Variant, said: InputTensor, tensors: Sequence[TensorSpec]
+) -> InputTensor:
     """Returns the card's input with the runtime's name, type and quantisation.
 
     For example, an OpenVINO IR of version 10 declares FP16 but takes float32.
@@ -322,6 +329,8 @@ def _as_taken(card: ModelCard, said: InputTensor, tensors: Sequence[TensorSpec])
     (taken,) = found
     whole = np.dtype(taken.dtype).kind in "iu"
     quantisation = said.quantisation or taken.quantisation
+    if whole and quantisation is None and said.constant is None:
+        quantisation = input_quantisation(card.file_of(variant))
     scaled = said.mean is not None or said.scale is not None
     if said.constant is None and taken.dtype != said.dtype:
         if not whole and not taken.dtype.startswith("float"):
@@ -340,6 +349,26 @@ def _as_taken(card: ModelCard, said: InputTensor, tensors: Sequence[TensorSpec])
         dtype=taken.dtype,
         quantisation=quantisation if taken.dtype in ("uint8", "int8") else None,
     )
+
+
+def _check_normalisation(card: ModelCard, image: InputTensor, metadata: Mapping[str, str]) -> None:
+    """Warns if a card passes unchanged pixels to an input for which they mean other values."""
+    if image.quantisation is None or image.mean is not None or image.scale is not None:
+        return
+    decoder = str(type(card.decode).__struct_config__.tag)
+    convention = convention_of(decoder, getattr(card.decode, "version", None))
+    convention = convention or (UNIT if facts_of(metadata).yolo else None)
+    real = input_range(image.dtype, image.quantisation, convention, image.channels)
+    if not real.is_plain:
+        _warn_once(
+            f"{card.path}: {real}, but the card has no mean or scale, so the model sees wrong "
+            f"values and loses accuracy; it probably needs {real.normalisation} under [[inputs]]"
+        )
+
+
+@lru_cache(maxsize=256)  # a model is loaded on each device, and again after it was unused
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
 
 
 def _raw_of(outputs: Mapping[str, NDArray[Any]], i: int, n: int, geometry: Geometry) -> RawOutputs:

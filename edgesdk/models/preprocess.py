@@ -334,7 +334,7 @@ def _normalisation(spec: InputTensor) -> dict[str, Any]:
     """Returns the arguments of TensorFormat that map pixel values to the input's values.
 
     Integer inputs without mean and scale take pixels unchanged (int8: minus 128), regardless of the
-    file's quantisation, as is conventional for image models.
+    file's quantisation; :mod:`~edgesdk.models.input_range` tells whether that is right.
     """
     dtype = np.dtype(spec.dtype)
     mean, scale = (

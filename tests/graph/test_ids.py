@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,7 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import edgesdk as edge
-from edgesdk.graph import ExecutionPlan, execution_id, load_application, operator_id
+from edgesdk.graph import (
+    ExecutionPlan,
+    compile_applications,
+    execution_id,
+    load_application,
+    operator_id,
+)
+from tests.graph.conftest import CARDS
 
 GOLDEN = """
 import edgesdk as edge
@@ -38,9 +46,9 @@ GOLDEN_IDS = {
     "filter": "f5757698ba76",
     "left": "8ffb5bd8cf1b",
     "sample": "c638c5305efe",
-    "gate": "8aad0b5b0315",
-    "track": "dae95b0ff2ca",
-    "count": "e266fc3c2ac8",
+    "gate": "9d171789762e",
+    "track": "cca2cc41b5e1",
+    "count": "582d337f85a7",
 }
 
 
@@ -263,3 +271,19 @@ def test_what_an_operator_closes_over_is_part_of_it(compiled: Callable[..., Exec
     assert applied([3]) == applied([3]) != applied([4])
     with pytest.raises(edge.GraphError, match=r"few: its code captures 'limit', a bytes_iterator"):
         applied(iter(b"3"))
+
+
+def test_identify_takes_its_threshold_from_the_embedders_card() -> None:
+    @edge.app
+    def visitors(camera):
+        tracks = camera.detect("people").track()
+        thresholds = {"default": None, "equal": 0.55, "own": 0.8}
+        return {name: tracks.identify("faces", similarity=s) for name, s in thresholds.items()}
+
+    def thresholds(in_card: float | None) -> list[float | None]:
+        cards = {**CARDS, "faces": SimpleNamespace(**vars(CARDS["faces"]), similarity=in_card)}
+        plan = compile_applications([(visitors, "door")], cards.__getitem__)
+        return [p.params["similarity"] for p in plan.operators if p.kind == "identify"]
+
+    assert thresholds(0.55) == [0.55, 0.8], "equal operators are merged"
+    assert thresholds(None) == [None, 0.55, 0.8]
