@@ -157,6 +157,9 @@ class LatencyMs(msgspec.Struct, frozen=True, kw_only=True):
 class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     """Summarises one application on one camera. *outputs*, *rung* and *accuracy* are the most
     recent ones.
+
+    *counts_unreliable* says why too few frames are analysed for its counting operators at present,
+    or is empty. *counts_unreliable_seconds* is for how long that has affected their totals.
     """
 
     frames: FrameCounts
@@ -165,6 +168,16 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     latency_ms: LatencyMs = LatencyMs()
     rung: Count = 0
     accuracy: Share = 1.0
+    counts_unreliable: str = ""
+    counts_unreliable_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+
+    @property
+    def count_warning(self) -> str:
+        """Returns a warning to show beside the counts, or an empty text."""
+        if self.counts_unreliable:
+            return f"counts are unreliable: {self.counts_unreliable}"
+        seconds = self.counts_unreliable_seconds
+        return f"totals include {seconds:.0f} s of unreliable counts" if seconds else ""
 
 
 class ApplicationSummary(msgspec.Struct, frozen=True, kw_only=True):

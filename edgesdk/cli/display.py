@@ -150,7 +150,11 @@ def _footer(now: NodeSnapshot) -> Text:
     reasons = [f"{n}: {v.reason}" for n, v in now.cameras.items() if v.reason and v.reason != "end"]
     reasons += [f"device {n} is lost: {d.lost}" for n, d in now.devices.items() if d.lost]
     text = f"{now.name}   {now.seconds:.0f} s   inferences: {_inferred(now)}"
-    return Text("\n".join([text, *reasons[:5]]), style="dim")
+    footer = Text("\n".join([text, *reasons[:5]]), style="dim")
+    for app, camera, frames in _pairs(now):
+        if frames.count_warning:
+            footer.append(f"\n{app} on {camera}: {frames.count_warning}", "not dim yellow")
+    return footer
 
 
 def _inferred(now: NodeSnapshot) -> str:
@@ -359,4 +363,6 @@ def _stream(app: str, camera: str, one: CameraFrames) -> list[str]:
         lines.append(f"  latency p50 {one.latency_ms.p50:.1f} ms, p99 {one.latency_ms.p99:.1f} ms")
     if one.outputs:
         lines.append(f"  {counts_of(one.outputs)}")
+    if one.count_warning:
+        lines.append(f"  warning: {one.count_warning}")
     return lines

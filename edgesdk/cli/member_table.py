@@ -47,7 +47,13 @@ class _Members:
             for member in self._members:
                 yield Text.assemble((member.node, "bold"), f": {self._words(member)}")
         for member in self._members:
-            for warning in member.warnings:
+            unreliable = [
+                f"counts of {stream.app} on {stream.camera} are unreliable: "
+                + stream.counts_unreliable
+                for stream in member.streams
+                if stream.counts_unreliable
+            ]
+            for warning in (*member.warnings, *unreliable):
                 yield Text.assemble((member.node, "bold yellow"), (f": {warning}", "yellow"))
         for lost in self._silent:
             yield Text.assemble(

@@ -93,7 +93,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     *incarnation* counts the connections to the camera; *held* frames did not pass the gate.
     ``passed = ok + late + dropped + failed + open`` at every moment. *rung* and *accuracy*: see
-    :class:`~edgesdk.records.ResultRecord`; those of the last frame.
+    :class:`~edgesdk.records.ResultRecord`; those of the last frame. *counts_unreliable*: see
+    :class:`~edgesdk.records.CameraFrames`.
     """
 
     app: str
@@ -110,6 +111,7 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     open: Count = 0
     rung: Count = 0
     accuracy: float = 1.0
+    counts_unreliable: str = ""
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -227,6 +229,7 @@ def stream_statuses(now: NodeSnapshot) -> list[StreamStatus]:
                     open=max(0, frames.passed - ended),
                     rung=one.rung,
                     accuracy=one.accuracy,
+                    counts_unreliable=one.counts_unreliable,
                     **counts,
                 )
             )

@@ -177,6 +177,8 @@ def _frames(stream: ResultStream) -> CameraFrames:
         latency_ms=LatencyMs(p50=stream.latency.ms(0.5), p99=stream.latency.ms(0.99)),
         rung=stream.last_rung[0],
         accuracy=stream.last_rung[1],
+        counts_unreliable=stream.count_rates.problem,
+        counts_unreliable_seconds=round(stream.count_rates.unreliable_ns / 1e9, 1),
     )
 
 

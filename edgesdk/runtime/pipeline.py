@@ -17,10 +17,12 @@ from typing import Any
 from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.ladders import in_classes_of
+from edgesdk.graph.plan import PlannedOperator
 from edgesdk.isolation.proxies import continued
 from edgesdk.log import ThrottledLogger
 from edgesdk.records import Provenance
 from edgesdk.runtime.backlog import OperatorBacklog
+from edgesdk.runtime.count_rates import CountRates
 from edgesdk.runtime.ladders import RungChoice
 from edgesdk.runtime.ledger import End
 from edgesdk.runtime.pipeline_services import FrameHistory as FrameHistory
@@ -110,6 +112,8 @@ class CameraPipeline:
     def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
         """Runs the selectors on a frame from the ring, and starts the stages that it needs."""
         choice, values = self.graph.look(info, view, self._services.history)
+        for counter, rates in self._count_rates(choice.held_counters):
+            rates.hold(counter, info)
         choice = self.ladders.thinned(choice, info.capture_mono_ns)
         # Firmware may omit the capture time or use another clock; the deadline then counts from
         # now.
@@ -197,7 +201,18 @@ class CameraPipeline:
         for stage in stages:
             if stage.stateful:
                 self._order[stage.index].expect(key, deadline)
+        for counter, rates in self._count_rates(stages):
+            rates.offer(counter, info)
         self._advance(task)
+
+    def _count_rates(self, stages: Sequence[Stage]) -> list[tuple[PlannedOperator, CountRates]]:
+        """Returns the counting operators among *stages*, once for each of their applications."""
+        return [
+            (stage.planned, self.result_streams[app].count_rates)
+            for stage in stages
+            if stage.is_counter
+            for app in stage.planned.applications
+        ]
 
     def _advance(self, task: FrameTask) -> None:
         """Starts every stage whose inputs are ready, and closes the results that are complete."""
@@ -485,6 +500,8 @@ class CameraPipeline:
         if task.wanted or task.key not in self._tasks or task.running():
             return
         del self._tasks[task.key]
+        for counter, rates in self._count_rates(task.stages):
+            rates.finish(counter, analysed=not isinstance(task.values.get(counter.index), Missing))
         if task.view is not None:
             self._services.observed(self.graph.camera, task.info, task.view, task.ended)
             task.view = None

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.demand import Rate
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.frame_rate import COUNTERS
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
 from edgesdk.records import Provenance
 from edgesdk.runtime.latency import LatencyHistogram
@@ -56,6 +57,7 @@ class Stage:
         self.takes_frames = any(plan.operators[i].gives == "frames" for i in planned.inputs)
         self.stateful = planned.role == "stateful"
         self.own = planned.custom is not None
+        self.is_counter = planned.kind in COUNTERS
         first = planned
         while first.role == "inference" and plan.operators[first.inputs[0]].role == "inference":
             first = plan.operators[first.inputs[0]]
@@ -141,10 +143,14 @@ class RequestedOutputs:
 
 @dataclass(frozen=True, slots=True)
 class ActiveStages:
-    """Lists the outputs and stages for frames that passed one set of selectors."""
+    """Lists the outputs and stages for frames that passed one set of selectors.
+
+    *held_counters* are the counting stages from which a gate, rather than a sample, keeps them.
+    """
 
     requested: tuple[RequestedOutputs, ...]
     stages: tuple[Stage, ...]
+    held_counters: tuple[Stage, ...] = ()
 
 
 class StageGraph:
@@ -267,7 +273,18 @@ class StageGraph:
             operators = tuple(dict.fromkeys((*outputs.values(), *(index for *_, index in sinks))))
             requested.append(RequestedOutputs(app, verdict, outputs, sinks, operators))
         stages = tuple(self.stages[i] for i in plan.wanted(self.camera, passed))
-        return ActiveStages(tuple(requested), stages)
+        counters = (stage for stage in self.stages.values() if stage.is_counter)
+        held = tuple(stage for stage in counters if self._is_held(stage.planned, passed))
+        return ActiveStages(tuple(requested), stages, held)
+
+    def _is_held(self, planned: PlannedOperator, passed: frozenset[int]) -> bool:
+        """Returns whether a selector of *planned*, other than a sample, has rejected the frame."""
+        for index in planned.selectors - passed:
+            selector = self.stages[index].planned
+            has_run = selector.selectors <= passed
+            if selector.kind != "sample" if has_run else self._is_held(selector, passed):
+                return True
+        return False
 
 
 class StageLatencies:

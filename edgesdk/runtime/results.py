@@ -32,6 +32,7 @@ from edgesdk.records import (
     StageTimes,
     encode,
 )
+from edgesdk.runtime.count_rates import CountRates
 from edgesdk.runtime.latency import LatencyHistogram
 from edgesdk.runtime.ledger import Channel, End, Journal, UnfinishedEntry, read_tail
 from edgesdk.runtime.node_spec import state_directory
@@ -206,6 +207,7 @@ class ResultStream:
     ) -> None:
         self.channel = channel
         self.latency = LatencyHistogram()
+        self.count_rates = CountRates()
         self.last_outputs: dict[str, Any] = {}
         self.last_rung = 0, 1.0
         """The rung number and accuracy of the last record."""

@@ -96,6 +96,9 @@ def _frames(now: NodeSnapshot) -> Iterator[Metric]:
         labels,
         accuracy,
     )
+    what = "1 while too few frames are analysed for the application's counting operators."
+    unreliable = ((at, bool(counted.counts_unreliable)) for at, counted in counts)
+    yield _gauge("counts_unreliable", what, labels, unreliable)
     numbers = (((*at, *field), n) for at, counted in counts for field, n in _numbers(counted))
     yield _gauge(
         "output", "Numeric fields of the latest outputs.", [*labels, "output", "field"], numbers

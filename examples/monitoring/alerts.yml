@@ -29,6 +29,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 5% of the frames of {{ $labels.app }} on {{ $labels.camera }} miss their deadline. Lower fps or add a node."
+      - alert: EdgesdkCountsUnreliable
+        expr: edgesdk_counts_unreliable == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.app }} analyses too few frames of {{ $labels.camera }} to count correctly. Raise fps or add a node."
       - alert: EdgesdkAcceleratorLost
         expr: edgesdk_device_lost == 1
         for: 2m

@@ -1,4 +1,4 @@
-"""Stationary objects survive occlusions, and a line counter warns of a low frame rate."""
+"""Stationary objects survive occlusions and gaps, and a line counter warns of a low frame rate."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
-from edgesdk.graph import FrameInfo
 from edgesdk.graph.operators.bytetrack import ByteTrack
-from edgesdk.graph.operators.count import LineCount
 from edgesdk.graph.operators.frame_rate import warn_too_slow
 from tests.graph.test_tracking import OPTIONS, SECOND, detections, frame
 
@@ -87,23 +85,46 @@ def test_a_parked_car_keeps_its_id_when_its_stream_migrates(move_at: float) -> N
     assert ids(hidden(15, 10), 28, move_at=move_at) == {1}
 
 
-@pytest.mark.parametrize(
-    ("camera_fps", "fps", "speed", "warnings"),
-    [(2, 2, 0, 1), (25, 1, 40, 1), (25, 5, 40, 0), (25, 0.2, 0, 0)],
-    ids=["slow camera", "dropped frames", "fast enough", "still scene behind a gate"],
-)
-def test_a_line_counter_warns_once_of_a_low_frame_rate(
-    caplog: pytest.LogCaptureFixture, camera_fps: float, fps: float, speed: float, warnings: int
-) -> None:
-    warn_too_slow.cache_clear()
+def ids_of_frames(frames: list[tuple[float, list[Box]]]) -> set:
+    """Returns the ids given in *frames*, which are times with boxes."""
     tracks = tracker()
-    count = LineCount(line=((0.5, 0), (0.5, 1)), margin=0.01, anchor="bottom", confirm=2)
-    for k in range(30):
-        x, now = speed * k / fps, round(k / fps * SECOND)
-        info = FrameInfo(k, 1, now, now, 1280, 720, camera_fps)
-        count.step(tracks.step(detections((x, 0, x + 160, 80)), info), info)
-    assert caplog.text.count("frame rate is too low") == warnings
-    assert caplog.text.count(f"gives {fps} FPS") == warnings
+    steps = (tracks.step(detections(*boxes), frame(t)) for t, boxes in frames)
+    return {track for step in steps for track in step.track_ids.tolist()}
+
+
+def frames_from(start: float, count: int, boxes: list[Box]) -> list[tuple[float, list[Box]]]:
+    return [(start + k / 5, boxes) for k in range(count)]
+
+
+@pytest.mark.parametrize("gap", [3, 40, 3600])
+@pytest.mark.parametrize("misses", [1, 2, 15])
+@pytest.mark.parametrize("seen", [1, 20])
+def test_time_without_analysed_frames_is_no_absence(gap: float, misses: int, seen: int) -> None:
+    frames = frames_from(0, seen, [CAR])
+    for turn in range(1, 4):  # misses after a gap and before one
+        frames += frames_from(turn * (2 * gap + 9) - gap - 4, misses, [])
+        frames += frames_from(turn * (2 * gap + 9), 3, [CAR])
+    assert ids_of_frames(frames) == {1}
+
+
+def test_misses_after_the_heartbeats_of_a_gate_do_not_end_a_track() -> None:
+    heartbeats = [(60.0 * k, [CAR]) for k in range(5)]
+    assert ids_of_frames(heartbeats + frames_from(300, 5, []) + frames_from(301, 3, [CAR])) == {1}
+
+
+def test_a_parked_car_that_analysed_frames_keep_missing_ends() -> None:
+    absent = [step for turn in range(1, 9) for step in frames_from(100 * turn, 25, [])]
+    assert ids_of_frames(frames_from(0, 50, [CAR]) + absent + frames_from(900, 3, [CAR])) == {1, 2}
+
+
+@pytest.mark.parametrize("misses", [1, 2])
+def test_an_object_that_left_before_the_gate_closed_does_not_lend_its_id(misses: int) -> None:
+    def box(x: float) -> list[Box]:
+        return [(x, 300.0, x + 40, 400.0)]
+
+    leaving = [(k / 5, box(10 * k)) for k in range(20)]
+    entering = [(60 + k / 5, box(230 - 10 * k)) for k in range(10)]
+    assert ids_of_frames(leaving + frames_from(4, misses, []) + entering) == {1, 2}
 
 
 @pytest.mark.parametrize(("fps", "warnings"), [(1, 1), (5, 0)])

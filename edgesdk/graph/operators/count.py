@@ -13,7 +13,6 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.frame_rate import FrameRateWatch
 from edgesdk.graph.operators.geometry import Points, anchor_of, anchors_in
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
@@ -249,8 +248,7 @@ class LineCount:
     height, and more than a twentieth of the box height, from the line. A box that jitters on the
     line or flickers across it therefore never counts. The path from the last position on one side
     to the first on the other must meet the line between its ends; an end at the frame's border
-    cannot be bypassed. ``crossed`` lists the ids that crossed in this frame. Logs a warning if the
-    frame rate is too low.
+    cannot be bypassed. ``crossed`` lists the ids that crossed in this frame.
     """
 
     def __init__(self, *, line: Points, margin: float, anchor: str, confirm: int) -> None:
@@ -259,7 +257,6 @@ class LineCount:
         self._anchor = anchor
         self._confirm = confirm
         self._memory: TrackMemory[_Walk] = TrackMemory(_Walk)
-        self._rate = FrameRateWatch(confirm)
         self._in = 0
         self._out = 0
 
@@ -275,7 +272,6 @@ class LineCount:
         self._in, self._out = came.came_in, came.went_out
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        self._rate.see(tracks, info)
         # Use the frame height as the unit on both axes, so that distances are isotropic.
         # Plain floats are several times faster than arrays for the few tracks of a frame.
         height = max(info.height, 1)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import GraphNode, camera_of
-from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
+from edgesdk.graph.operators.frame_rate import is_too_slow, needed_fps, warn_too_slow
 from edgesdk.graph.operators.speed import plane_of
 from edgesdk.graph.streams.base import MeasurementStream, Stream
 from edgesdk.values import OWN_COLUMNS, Detections, Measurement
@@ -152,7 +152,8 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
     ) -> TrackStream:
         """Assigns a track id to each object with ByteTrack (Zhang et al., ECCV 2022).
 
-        Ids start at 1 in each stream. Detections without a track are removed.
+        Ids start at 1 in each stream. Detections without a track are removed, and so is the
+        weaker of two detections of one object, such as a car and a truck.
 
         Args:
             high: Detections with at least this score are matched first.
@@ -162,7 +163,7 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
             lost: The capture time for which an undetected track is retained, or three frames if
                 that is longer. An object that was stationary for 2 s or more is retained at its
                 position for three times as long as it stood, up to 15 times *lost* and at most 30
-                s.
+                s. Only analysed frames count, not those that were held, skipped or dropped.
             confirm: The number of consecutive frames that confirm a new track. Tracks in the
                 stream's first frame are confirmed immediately.
         """
@@ -220,8 +221,10 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         frames = check.count("line_count", "confirm", confirm)
         build = self._node.build
         fps = _sampled_fps(self._selectors) / build.pace  # the rate as written, before degradation
-        if is_too_slow(fps, frames):
-            warn_too_slow(f"sample() in application {build.application!r}", round(fps, 3), frames)
+        needed = needed_fps("line_count", {"confirm": frames})
+        if is_too_slow(fps, needed):
+            source = f"sample() in application {build.application!r}"
+            warn_too_slow("line_count", source, round(fps, 3), needed)
         return self._measure(
             "line_count",
             {
@@ -302,8 +305,8 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
                 few times per track.
             memory: How long embeddings are retained, in memory only, after a person was last seen.
                 A person who returns later gets a new identity.
-            similarity: The minimum cosine similarity of two embeddings of one person. None learns
-                it.
+            similarity: The minimum cosine similarity of two embeddings of one person. None takes
+                it from the embedder's card, or learns it if the card has none.
             everywhere: Embed every frame and compare with every identity, as a baseline.
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
@@ -328,7 +331,9 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
                 raise check.wrong("identify", "embedder", custom, "a stateless operator")
             model, reference = None, custom.name
             of = custom.bind(["frames", "tracks"], {})
-        sample = self._add("track_sample", "stateful", "tracks", {**params, "embedder": reference})
+        sample = self._add(
+            "track_sample", "stateful", "tracks", {**params, "embedder": reference}, model=model
+        )
         embeddings = self._add(
             "appearance",
             "inference" if custom is None else "value",
@@ -339,7 +344,12 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
             custom=custom,
         )
         node = self._add(
-            "identify", "stateful", "tracks", params, inputs=(self._node, sample, embeddings)
+            "identify",
+            "stateful",
+            "tracks",
+            params,
+            inputs=(self._node, sample, embeddings),
+            model=model,
         )
         return TrackStream(node, self._selectors)
 

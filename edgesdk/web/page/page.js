@@ -62,6 +62,11 @@ function showApplication(name, counted) {
       outputs.append(figure);
     }
   }
+  if (counted.counts_unreliable) {
+    outputs.after(element("p", "unreliable", `Counts are unreliable: ${counted.counts_unreliable}. Raise the frame rate or add capacity.`));
+  } else if (counted.counts_unreliable_seconds) {
+    outputs.after(element("p", "unreliable", `Totals include ${number.format(Math.round(counted.counts_unreliable_seconds))} s in which too few frames were analysed.`));
+  }
   const frames = counted.frames;
   const bar = section.querySelector(".bar");
   const legend = section.querySelector(".legend");
