@@ -35,14 +35,20 @@ class Writes(NamedTuple):
 
     Attributes:
         variables: Global and closure variables that are assigned, or whose content is changed.
-        attributes: Attributes of anything but ``self`` that are assigned, and any whose content
-            is changed.
+        attributes: Attributes of such variables, or of ``cls``, that are assigned.
+        containers: Attributes of any object whose content is changed.
         classes: Classes with a method, other than a constructor, that changes ``self``.
     """
 
     variables: set[str]
     attributes: set[str]
+    containers: set[str]
     classes: set[str]
+
+    def changes_attribute(self, name: str, value: object) -> bool:
+        """Returns whether the attribute *name* of a class or module, now *value*, may change."""
+        is_mutable = not isinstance(value, (type(None), int, float, str, bytes))
+        return name in self.attributes or (is_mutable and name in self.containers)
 
 
 def writes_in(file: str) -> Writes:
@@ -52,41 +58,44 @@ def writes_in(file: str) -> Writes:
 
 @lru_cache(maxsize=32)
 def _writes(text: str) -> Writes:
-    writes = Writes(set(), set(), set())
+    writes = Writes(set(), set(), set(), set())
     for node in ast.walk(_parse(text)):
         if isinstance(node, _Function):
-            variables, attributes = _function_writes(node)
-            writes.variables.update(variables - _local_names(node))
-            writes.attributes.update(attributes)
+            _add_writes(node, writes)
         elif isinstance(node, ast.ClassDef):
-            for method in node.body:
-                is_method = isinstance(method, ast.FunctionDef) and method.name not in _CONSTRUCTORS
-                if is_method and "self" in _function_writes(method)[0]:
+            methods = [item for item in node.body if isinstance(item, ast.FunctionDef)]
+            for method in (method for method in methods if method.name not in _CONSTRUCTORS):
+                if any(path[0] == "self" for path, _ in _changes(method)):
                     writes.classes.add(node.name)
     return writes
 
 
-def _function_writes(function: ast.AST) -> tuple[set[str], set[str]]:
-    variables: set[str] = set()
-    attributes: set[str] = set()
+def _add_writes(function: ast.AST, writes: Writes) -> None:
+    local_names = _local_names(function)
+    writes.variables.update(_assigned_names(function) - local_names)
+    for (root, *attributes), assigned in _changes(function):
+        writes.containers.update(attributes)
+        if root not in local_names:
+            writes.variables.add(root)
+        if assigned and (root == "cls" or root not in local_names):
+            writes.attributes.add(assigned)
+
+
+def _changes(function: ast.AST) -> Iterator[tuple[list[str], str]]:
+    """Yields the path of each object that a function changes, such as ``["self", "zones"]``, and
+    the attribute that it assigns, if any. A path that begins with a call has an empty root."""
     for node in _own_nodes(function):
-        if isinstance(node, (ast.Global, ast.Nonlocal)):
-            assigned = _assigned_names(function)
-            variables.update(name for name in node.names if name in assigned)
-        elif isinstance(node, (ast.Attribute, ast.Subscript)):
-            is_stored = not isinstance(node.ctx, ast.Load)
-            if not is_stored and getattr(node, "attr", "") not in _MUTATING_METHODS:
-                continue
-            target = node.value
-            while isinstance(target, (ast.Attribute, ast.Subscript)):
-                if isinstance(target, ast.Attribute):
-                    attributes.add(target.attr)
-                target = target.value
-            root = target.id if isinstance(target, ast.Name) else ""
-            variables.add(root)
-            if is_stored and isinstance(node, ast.Attribute) and root != "self":
-                attributes.add(node.attr)
-    return variables, attributes
+        if not isinstance(node, (ast.Attribute, ast.Subscript)):
+            continue
+        attribute, is_stored = getattr(node, "attr", ""), not isinstance(node.ctx, ast.Load)
+        if not is_stored and attribute not in _MUTATING_METHODS:
+            continue
+        path, target = [], node.value
+        while isinstance(target, (ast.Attribute, ast.Subscript)):
+            path += [target.attr] if isinstance(target, ast.Attribute) else []
+            target = target.value
+        root = target.id if isinstance(target, ast.Name) else ""
+        yield [root, *reversed(path)], attribute if is_stored else ""
 
 
 def _own_nodes(function: ast.AST) -> Iterator[ast.AST]:

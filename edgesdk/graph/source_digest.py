@@ -25,7 +25,16 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import cached_property, partial
 from pathlib import PurePath
-from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    CodeType,
+    FunctionType,
+    GenericAlias,
+    MappingProxyType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+    UnionType,
+)
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -45,11 +54,17 @@ _Code = FunctionType | type[Any]
 
 _MAX_DEFINITIONS = 1000
 _PLAIN = (type(None), bool, int, float, str, bytes)
-_HASHED_AS_TEXT = (int, complex, range, slice, PurePath, Decimal, Fraction, np.dtype)
+_HASHED_AS_TEXT = (int, str, complex, range, slice, PurePath, Decimal, Fraction, np.dtype)
 _TIMES = (datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo)
 _SEQUENCES = (list, tuple, collections.deque)
 _MAPPINGS = (dict, MappingProxyType, collections.OrderedDict, collections.Counter)
-_WITHOUT_EFFECT = (logging.Logger, type(threading.Lock()), type(threading.RLock()))
+_WITHOUT_EFFECT = (
+    logging.Logger,
+    type(threading.Lock()),
+    type(threading.RLock()),
+    GenericAlias,
+    UnionType,
+)
 # What Python itself puts into a class.
 _GENERATED = re.compile(r"_.*_|_abc_impl|_fields|_field_defaults|_is_(runtime_)?protocol")
 _NONCE = "__edgesdk_nonce__"
@@ -117,7 +132,7 @@ class _Walk:
         self._names_by_key: dict[str, set[str]] = collections.defaultdict(set)
         self._aliases: dict[str, str] = {}
         self._modules: set[tuple[str, frozenset[str]]] = set()
-        self._writes = Writes(set(), set(), set())
+        self._writes = Writes(set(), set(), set(), set())
         self._module = subject.__module__
         self._holders: set[int] = set()
         self._subject_functions = list(_functions_of(subject).values())
@@ -201,9 +216,8 @@ class _Walk:
             self._add_code(value)
 
     def _add_closure(self, key: str, function: FunctionType, is_generated: bool) -> None:
-        for name, cell in zip(
-            function.__code__.co_freevars, function.__closure__ or (), strict=True
-        ):
+        cells = function.__closure__ or ()
+        for name, cell in zip(function.__code__.co_freevars, cells, strict=True):
             try:
                 value = cell.cell_contents
             except ValueError:  # not yet assigned
@@ -219,7 +233,8 @@ class _Walk:
                 self._add_value(f"{key} {name}", name, value, names_in(function.__code__))
             # Each build of the application would create the value anew, and get another id.
             is_unhashed = not self._holders.isdisjoint((id(cell), id(value)))
-            if is_unhashed and function in self._subject_functions:
+            is_data = not _is_plain(value) and not isinstance(value, (FunctionType, type))
+            if is_unhashed and is_data and function in self._subject_functions:
                 raise NotHashable(f"{name!r}, a {type(value).__name__}")
 
     def _add_class(
@@ -237,7 +252,7 @@ class _Walk:
             if _GENERATED.fullmatch(name) and name not in expressions:
                 continue
             is_data = not callable(value) and not hasattr(type(value), "__get__")
-            if is_data and name in self._writes.attributes:
+            if is_data and self._writes.changes_attribute(name, value):
                 self._leave_unhashed(f"{name!r}, which a function changes", cls)
             elif isinstance(value, enum.Enum) and isinstance(value, cls):
                 attributes[name] = value.value
@@ -303,7 +318,7 @@ class _Walk:
         elif library_name := _library_name(value):
             if name != library_name.rpartition(".")[2]:
                 self._pieces[key] = {"library": library_name}
-        elif _is_empty_container(value):  # it is only of use if something fills it
+        elif _is_empty_container(value) or _is_zeros(value):  # only of use if something fills it
             self._leave_unhashed(f"{name!r}, an empty {type(value).__name__}", value)
         elif not isinstance(value, _WITHOUT_EFFECT) and type(value).__module__ != "typing":
             try:
@@ -325,7 +340,9 @@ class _Walk:
         is_read_whole = not names & public or bool(names & {"getattr", "vars", "__dict__"})
         for name in sorted(public if is_read_whole else names & public):
             value = getattr(module, name)
-            is_changed = name in self._writes.variables or name in self._writes.attributes
+            is_changed = name in self._writes.variables or self._writes.changes_attribute(
+                name, value
+            )
             if is_changed and not _is_module(value):
                 self._leave_unhashed(f"{name!r}, which a function changes", module)
             else:
@@ -333,10 +350,12 @@ class _Walk:
 
     def _content(self, value: Any) -> Any:
         """Returns *value* as plain data that names its types. Raises NotHashable."""
+        if type(value) in _PLAIN and _is_plain(value):
+            return [type(value).__name__, value]
+        if type(value) in _SEQUENCES:
+            return [type(value).__name__, [self._content(item) for item in value]]
         value = _unwrapped(value)
         cls = type(value)
-        if cls in _PLAIN and _is_plain(value):
-            return [cls.__name__, value]
         if isinstance(value, enum.Enum):
             return [self._content(cls), value.name, self._content(value.value)]
         if isinstance(value, (FunctionType, type)) and self._is_followed(value):
@@ -356,10 +375,12 @@ class _Walk:
     def _parts(self, value: Any) -> Iterable[object]:
         """Returns the values that make up a container or an object. Raises NotHashable."""
         cls = type(value)
-        if cls in _SEQUENCES or (isinstance(value, tuple) and hasattr(value, "_fields")):
+        if isinstance(value, tuple) and hasattr(value, "_fields"):
             return list(value)
         if cls in _MAPPINGS:
             return list(value.items())  # in order, which an operator can observe
+        if cls is object:  # a sentinel
+            return []
         if cls is bytearray:
             return [bytes(value)]
         if cls is re.Pattern:
@@ -412,6 +433,8 @@ def _sha256(data: object) -> str:
 def _is_plain(value: object) -> bool:
     if type(value) is int:
         return -(1 << 63) <= value < 1 << 64
+    if type(value) is str:  # file names that are not UTF-8 cannot be encoded
+        return re.search("[\ud800-\udfff]", value) is None
     return type(value) in _PLAIN or (type(value) is tuple and all(map(_is_plain, value)))
 
 
@@ -421,6 +444,10 @@ def _is_module(value: object) -> bool:
 
 def _is_empty_container(value: object) -> bool:
     return isinstance(value, (list, dict, set, collections.deque)) and not value
+
+
+def _is_zeros(value: object) -> bool:
+    return type(value) is np.ndarray and value.dtype.kind in "biuf" and not value.any()
 
 
 def _unwrapped(value: object) -> Any:

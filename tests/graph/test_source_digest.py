@@ -56,7 +56,7 @@ HASHED = {
     "dict order": "ZONE = dict.fromkeys([{n}, 3 - {n}])" + READ,
     "set": "ZONE = set(['a', 'b', {n}])" + READ,
     "array": "ZONE = np.full((2, 2), {n})" + READ,
-    "array shape": "ZONE = np.zeros(({n}, 3 - {n}))" + READ,
+    "array shape": "ZONE = np.ones(({n}, 3 - {n}))" + READ,
     "array of objects": "ZONE = np.array([None, {n}])" + READ,
     "numpy scalar": "ZONE = np.float64({n})" + READ,
     "list in a tuple": "ZONE = ([{n}],)" + READ,
@@ -154,6 +154,7 @@ LOCAL = {
     "appended list": "ZONE = [1]\ndef grow():\n    ZONE.append(1)" + READ,
     "assigned item": "ZONE = dict(a=[1])\ndef move():\n    ZONE['a'][0] += 1" + READ,
     "assigned global": "ZONE = 1\ndef move():\n    global ZONE\n    ZONE += 1" + READ,
+    "accumulator": "ZONE = np.zeros(3)" + READ,
     "empty dict": "ZONE = dict()" + READ,
     "object with state": """
         class Counter:
@@ -167,6 +168,21 @@ LOCAL = {
             @classmethod
             def grow(cls):
                 cls.count += 1
+        """,
+    "list shared by instances": """
+        class read:
+            history = [1]
+            def grow(self):
+                self.history.append(1)
+        """,
+    "counter in a closure": """
+        def factory(count):
+            @edge.operator(version=1)
+            def measure(frame):
+                nonlocal count
+                count += 1
+            return measure
+        measure = factory(0)
         """,
     "environment": "def read():\n    return os.environ['ZONE']",
     "globals()": "def read():\n    return globals()['ZONE']",
@@ -252,6 +268,19 @@ UNCHANGED = {
             return Zone(), Side.LEFT
         """,
         "a54852b31c9d",
+    ),
+    "state with defaults": (
+        """
+        class Tally:
+            count = 0
+            history = None
+        @edge.operator(version=1, state=Tally)
+        def measure(state, frame):
+            state.count += 1
+            state.history = state.history or []
+            state.history.append(state.count)
+        """,
+        "f52d2a202c4e",
     ),
     "state": (
         """

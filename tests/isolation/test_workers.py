@@ -159,6 +159,14 @@ def test_a_worker_that_ends_between_calls_fails_one_frame(bench: Bench) -> None:
     assert "SIGKILL" in reason
 
 
+def test_an_operator_that_reads_random_data_runs_after_a_restart(bench: Bench) -> None:
+    code = "COLOURS = np.random.default_rng().random(3)\n" + faulty("os._exit(len(COLOURS))")
+    bench.run(bad=code)
+    first = output(bench.next("bad"))["pid"]
+    bench.arm()
+    wait_for(lambda: output(bench.next("bad"))["pid"] != first, "a result of the next worker")
+
+
 def test_forked_children_neither_answer_nor_outlive_the_node(bench: Bench) -> None:
     fork = """
     if os.fork() == 0:

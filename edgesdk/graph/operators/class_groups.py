@@ -13,12 +13,12 @@ import numpy as np
 from edgesdk.graph.regions.merging import iou
 from edgesdk.values import Detections
 
-_PEOPLE, _VEHICLES, _TWO_WHEELERS, _PETS = -101, -102, -103, -104  # not any model's class ids
+_PEOPLE, _VEHICLES, _TWO_WHEELERS, _ANIMALS = -101, -102, -103, -104  # not any model's class ids
 _GROUPS = {
     **dict.fromkeys(("person", "pedestrian", "rider", "cyclist"), _PEOPLE),
     **dict.fromkeys(("car", "truck", "bus", "van", "pickup", "suv", "lorry", "vehicle"), _VEHICLES),
     **dict.fromkeys(("bicycle", "bike", "motorcycle", "motorbike", "scooter"), _TWO_WHEELERS),
-    **dict.fromkeys(("cat", "dog"), _PETS),
+    **dict.fromkeys(("cat", "dog", "horse", "sheep", "cow", "bear"), _ANIMALS),
 }
 # The IoU from which two boxes are one object. Unrelated classes may be an object and its part.
 _SAME_IN_GROUP, _SAME = 0.7, 0.9
