@@ -52,7 +52,7 @@ class VideoSegment(NamedTuple):
 
     def is_followed_by(self, later: VideoSegment) -> bool:
         """Returns whether *later* continues this segment without a gap."""
-        apart_us = later.times.captured_us(later.first_us) - self.times.captured_us(self.end_us)
+        apart_us = later.times.shown_us(later.first_us) - self.times.shown_us(self.end_us)
         return abs(apart_us) <= max(_GAP_US, self.real_step_us)
 
 

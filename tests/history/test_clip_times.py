@@ -35,6 +35,7 @@ CAMERAS = {
     "fast clock": {"stamped_fps": 5},
     "stall": {"arrival": stalled(3, 6)},
     "stall across files": {"arrival": stalled(11, 14)},
+    "stall between files": {"arrival": stalled(12, 15)},
     "slow clock and stall": {"stamped_fps": 25, "arrival": stalled(3, 5)},
 }
 
