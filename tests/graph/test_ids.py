@@ -46,9 +46,9 @@ GOLDEN_IDS = {
     "filter": "f5757698ba76",
     "left": "8ffb5bd8cf1b",
     "sample": "c638c5305efe",
-    "gate": "9d171789762e",
-    "track": "cca2cc41b5e1",
-    "count": "582d337f85a7",
+    "gate": "8aad0b5b0315",
+    "track": "dae95b0ff2ca",
+    "count": "e266fc3c2ac8",
 }
 
 

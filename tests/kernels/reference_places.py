@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 _SETTLE_NS = 2_000_000_000  # an object is stationary after this long in one place
+_REST_NS = 333_333_333  # and has stopped after this long
 _DRIFT = 0.15  # how far an edge may jitter, as a share of the box's width or height
 _PATIENCE = 3  # an object may be hidden for this many times as long as it has stood
 _TIMES_LOST = 15  # and at most for this many times the tracker's `lost`
@@ -38,6 +39,14 @@ class RestingPlaces:
 
     def stationary(self) -> NDArray[np.bool_]:
         return self.until_ns - self.since_ns >= _SETTLE_NS
+
+    def resting(self) -> NDArray[np.bool_]:
+        return self.until_ns - self.since_ns >= _REST_NS
+
+    def skip(self, gaps_ns: NDArray[np.int64], stayed: NDArray[np.bool_]) -> None:
+        """Passes over time without analysed frames; those that *stayed* stood there meanwhile."""
+        self.until_ns += gaps_ns
+        self.since_ns += gaps_ns * ~stayed
 
     def patience_ns(self, lost_ns: int) -> NDArray[np.int64]:
         """Returns how long each track may stay unseen at its place; 0 for one that moves."""

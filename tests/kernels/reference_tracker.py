@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.class_groups import without_duplicates
 from edgesdk.values import Detections
 from tests.kernels.reference_places import RestingPlaces
 
@@ -24,6 +25,7 @@ _SAME_PLACE = 0.6  # minimum IoU of a match with a detection of another class
 # The minimum track retention in frame intervals, for slow cameras: two misses plus timestamp
 # jitter.
 _FRAMES_LOST = 3.5
+_GONE = 2.0  # box heights that an unseen object may have moved
 _RETURNED = 0.5  # minimum IoU of a stationary object's place with the detection that continues it
 # An imported track is stationary if it is slower than this, in box heights per second, after this
 # many matches.
@@ -109,7 +111,7 @@ class ReferenceTracker:
         self._seen = (None, came.seen_ns + ahead_ns)
 
     def step(self, detections: Detections, info: FrameInfo) -> Detections:
-        now = info.capture_mono_ns
+        now, detections = info.capture_mono_ns, without_duplicates(detections)
         incarnation, before = self._seen
         another = incarnation not in (None, info.incarnation)
         if self._frames and (another or now < before):
@@ -119,6 +121,7 @@ class ReferenceTracker:
         # The longer of two intervals may include held frames.
         usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
         lost_ns = max(self._lost_ns, _FRAMES_LOST * usual_ns)
+        self._skip_unobserved(now - before, lost_ns)
         self._forget(now, lost_ns)
         # Lost tracks do not go on growing or shrinking.
         self._filter.velocity[self._lost, 3] = 0.0
@@ -195,6 +198,18 @@ class ReferenceTracker:
         back = np.setdiff1d(rows, left)
         self._filter.restart(found[back], boxes[back])  # its prediction has drifted in the meantime
         return left
+
+    def _skip_unobserved(self, elapsed_ns: int, lost_ns: float) -> None:
+        """Discounts the time without analysed frames, unless a track has moved far in it."""
+        retention_ns = np.where(self._places.stationary() & ~self._lost, self._lost_ns, lost_ns)
+        gaps_ns = elapsed_ns - retention_ns / _FRAMES_LOST
+        speeds = np.hypot(*self._filter.velocity[:, :2].T) * _FRAMES * 1e9
+        speeds /= np.maximum(self._filter.place[:, 3], 1e-3)
+        speeds[self._places.resting()] = 0
+        is_skipped = (gaps_ns > 0) & (speeds * gaps_ns / 1e9 <= _GONE)
+        skipped_ns = np.where(is_skipped, gaps_ns, 0).astype(np.int64)
+        self._matched += skipped_ns
+        self._places.skip(skipped_ns, stayed=~self._lost & (speeds == 0))
 
     def _forget(self, now: int, lost_ns: float) -> None:
         """Removes the missed tracks that are unconfirmed or have been lost for too long."""

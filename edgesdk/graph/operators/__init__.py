@@ -30,7 +30,7 @@ class OperatorSpec(NamedTuple):
 
     Attributes:
         step: Its class, as ``module:Class`` in this package. It is imported on first use.
-        version: Part of its ids. Increase it when its results change.
+        version: Part of its ids. Released ids are a stored format, so a correction keeps it.
         fields: For a measurement, its fields. ``window`` accepts the numbers among them, and SQL
             queries get their column types from them.
     """
@@ -53,7 +53,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         fields={"tracks": "dwell_times", "now": "int", "mean": "float", "max": "float"},
     ),
     "filter": OperatorSpec("detections:Filter"),
-    "gate": OperatorSpec("gate:Gate", version=5),
+    "gate": OperatorSpec("gate:Gate", version=4),
     "identify": OperatorSpec("identify:Identify", version=2),
     "line_count": OperatorSpec(
         "count:LineCount", version=4, fields={"in": "int", "out": "int", "crossed": "ids"}
@@ -61,7 +61,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "sample": OperatorSpec("sample:Sample"),
     "speed": OperatorSpec("speed:Speed", version=2),
     "top": OperatorSpec("detections:Top"),
-    "track": OperatorSpec("bytetrack:ByteTrack", version=3),
+    "track": OperatorSpec("bytetrack:ByteTrack", version=2),
     "track_sample": OperatorSpec("identify:TrackSample", version=2),
     "window": OperatorSpec(
         "window:Window",

@@ -13,13 +13,13 @@ import numpy as np
 from edgesdk.graph.regions.merging import iou
 from edgesdk.values import Detections
 
-_PEOPLE, _VEHICLES, _TWO_WHEELERS, _ANIMALS = -101, -102, -103, -104  # not any model's class ids
+_VEHICLES, _TWO_WHEELERS, _ANIMALS = -101, -102, -103  # not any model's class ids
 _GROUPS = {
-    **dict.fromkeys(("person", "pedestrian", "rider", "cyclist"), _PEOPLE),
     **dict.fromkeys(("car", "truck", "bus", "van", "pickup", "suv", "lorry", "vehicle"), _VEHICLES),
     **dict.fromkeys(("bicycle", "bike", "motorcycle", "motorbike", "scooter"), _TWO_WHEELERS),
     **dict.fromkeys(("cat", "dog", "horse", "sheep", "cow", "bear"), _ANIMALS),
 }
+_PEOPLE = frozenset({"person", "pedestrian", "rider", "cyclist"})
 # The IoU from which two boxes are one object. Unrelated classes may be an object and its part.
 _SAME_IN_GROUP, _SAME = 0.7, 0.9
 _MAX_COMPARED = 500  # the best boxes of a frame; the cost is quadratic
@@ -27,6 +27,8 @@ _MAX_COMPARED = 500  # the best boxes of a frame; the cost is quadratic
 
 def grouped(detections: Detections) -> Detections:
     """Returns *detections* with one label id for each group of classes that detectors confuse."""
+    if _GROUPS.keys().isdisjoint(map(str.lower, detections.labels)):
+        return detections
     pairs = zip(detections.labels, detections.label_ids.tolist(), strict=False)
     label_ids = [_GROUPS.get(label.lower(), label_id) for label, label_id in pairs]
     if len(label_ids) != len(detections.label_ids):  # a custom operator gave no labels
@@ -47,12 +49,11 @@ def without_duplicates(detections: Detections) -> Detections:
         overlaps = np.triu(iou(boxes[:, None], boxes[None]), 1)
     kept = np.ones(len(detections), bool)
     for better, worse in np.argwhere(overlaps >= _SAME_IN_GROUP).tolist():
-        if detections.labels[rows[better]] == detections.labels[rows[worse]]:
-            continue
-        has_person = _PEOPLE in (groups[better], groups[worse])
-        is_related = groups[better] == groups[worse]
-        if kept[rows[better]] and (
-            is_related or (overlaps[better, worse] >= _SAME and not has_person)
-        ):
+        labels = {detections.labels[rows[better]].lower(), detections.labels[rows[worse]].lower()}
+        if labels & _PEOPLE:
+            is_same = labels <= _PEOPLE
+        else:
+            is_same = groups[better] == groups[worse] or overlaps[better, worse] >= _SAME
+        if is_same and len(labels) == 2 and kept[rows[better]]:
             kept[rows[worse]] = False
     return detections if kept.all() else detections.select(kept)
