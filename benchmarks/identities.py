@@ -24,6 +24,7 @@ from edgesdk.identity.travel import TravelTimes
 from edgesdk.inference import discover, open_session
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.codec import Codec
+from edgesdk.values import Embedding
 
 FPS, SCENES, PEOPLE = 5, 20, 30
 APART, STAY, DELAY = 11, 18, 25  # frames between people, in view, and between the cameras
@@ -35,12 +36,12 @@ Tracks = dict[tuple[str, int], list[np.ndarray]]
 
 def track_files(market: Path, cameras: list[str]) -> dict[tuple[str, int], tuple[Path, ...]]:
     """Returns the first three consecutive crops of each camera and person."""
-    sequences = defaultdict(dict)
+    sequences: dict[tuple[str, int], dict[int, Path]] = defaultdict(dict)
     for file in sorted(market.rglob("*_c?s?_*.jpg"), key=lambda file: file.name):
         person, sequence, frame = file.stem.split("_")[:3]
         if int(person) > 0 and sequence[:2] in cameras:
             sequences[sequence, int(person)].setdefault(int(frame), file)
-    tracks = {}
+    tracks: dict[tuple[str, int], tuple[Path, ...]] = {}
     for (sequence, person), files in sequences.items():
         frames = list(files)
         for three in zip(frames, frames[1:], frames[2:], strict=False):
@@ -57,8 +58,11 @@ def embed(card: ModelCard, files: dict[tuple[str, int], tuple[Path, ...]]) -> Tr
     tracks: Tracks = defaultdict(list)
     for key, crops in files.items():
         for crop in crops:
-            feeds, geometries = codec.encode([(cv2.imread(str(crop)), "BGR", None)])
-            tracks[key].append(codec.decode(session.infer(feeds), geometries)[0].vector)
+            pixels = np.asarray(cv2.imread(str(crop)), np.uint8)
+            feeds, geometries = codec.encode([(pixels, "BGR", None)])
+            (embedding,) = codec.decode(session.infer(feeds), geometries)
+            assert isinstance(embedding, Embedding)
+            tracks[key].append(embedding.vector)
     session.unload()
     return tracks
 
@@ -67,7 +71,7 @@ def play(tracks: Tracks, casts: dict[str, list[int]], threshold: float | None) -
     """Identifies the people who pass each camera, and counts the right and wrong pairs."""
     directory = IdentityDirectory(TravelTimes(), 300 * SECOND, similarity=threshold)
     views = {camera: CameraIdentities(camera, directory) for camera in casts}
-    identity = {}
+    identity: dict[tuple[str, int], str] = {}
     for frame in range(max(map(len, casts.values())) * APART + STAY + DELAY):
         now_ns = 1000 * SECOND + frame * SECOND // FPS
         for delay, (camera, cast) in zip((0, DELAY), casts.items(), strict=True):
