@@ -63,8 +63,9 @@ def test_a_stand_in_is_profiled_with_its_stated_times_and_says_what_it_is(
     assert found["evidence"] == "stand-in"
     assert found["device_class"].startswith("emulated:npu-x on ")
     (one,) = found["resolutions"]
-    # Real time that passes in a process: never less than stated, more on a busy machine.
-    assert one["fit"]["accelerator_per_frame"] >= 0.0199
+    # The stated 20 ms, or more on a busy machine. The time is divided by the nominal number of
+    # frames: a run may miss 5 % of its 50, and each end of its window cuts off part of one.
+    assert one["fit"]["accelerator_per_frame"] >= 0.020 * 0.9
     (guess,) = found["predictions"]
     assert guess["accelerator"] == pytest.approx(8 * one["fit"]["accelerator_per_frame"])
     # The model's own arithmetic takes a tiny part of the time that is stated for it.
