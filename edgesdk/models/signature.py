@@ -65,12 +65,12 @@ def tflite_signature(path: Path) -> Signature:
         return Quantisation(scale, number(zero_points[0], "<q") if zero_points else 0)
 
     def tensors(graph: int, index: int) -> tuple[TensorShape, ...]:
-        found = []
+        shapes = []
         for entry in vector(graph, index)[:_MAX_TENSORS]:
             at = vector(graph, 0)[number(entry)]
             table = at + number(at)
             kind, name = field(table, 1), vector(table, 3, 1)[:256]
-            found.append(
+            shapes.append(
                 TensorShape(
                     data[name.start : name.stop].decode(errors="replace"),
                     tuple(max(0, number(side)) for side in vector(table, 0)[:8]),
@@ -78,7 +78,7 @@ def tflite_signature(path: Path) -> Signature:
                     quantisation(table),
                 )
             )
-        return tuple(found)
+        return tuple(shapes)
 
     try:
         first = vector(number(0), 2)[0]

@@ -47,13 +47,13 @@ def without_duplicates(detections: Detections) -> Detections:
     boxes, groups = detections.boxes[rows], grouped(detections).label_ids[rows]
     with np.errstate(invalid="ignore", over="ignore"):
         overlaps = np.triu(iou(boxes[:, None], boxes[None]), 1)
-    kept = np.ones(len(detections), bool)
+    is_retained = np.ones(len(detections), bool)
     for better, worse in np.argwhere(overlaps >= _SAME_IN_GROUP).tolist():
         labels = {detections.labels[rows[better]].lower(), detections.labels[rows[worse]].lower()}
         if labels & _PEOPLE:
             is_same = labels <= _PEOPLE
         else:
             is_same = groups[better] == groups[worse] or overlaps[better, worse] >= _SAME
-        if is_same and len(labels) == 2 and kept[rows[better]]:
-            kept[rows[worse]] = False
-    return detections if kept.all() else detections.select(kept)
+        if is_same and len(labels) == 2 and is_retained[rows[better]]:
+            is_retained[rows[worse]] = False
+    return detections if is_retained.all() else detections.select(is_retained)
