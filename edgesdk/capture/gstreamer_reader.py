@@ -6,6 +6,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -73,10 +74,12 @@ class _GObjectReader:
             yield self._picture(sample, time.monotonic_ns())
 
     def _picture(self, sample: Any, arrival_ns: int) -> DecodedPicture:
-        shape = sample.get_caps().get_structure(0)
-        width, height = shape.get_value("width"), shape.get_value("height")
+        structure = sample.get_caps().get_structure(0)
+        # python3-gst-1.0 1.26.2 (Debian 13) returns a wrapper that only yields the structure.
+        with nullcontext(structure) if hasattr(structure, "get_value") else structure as fields:
+            width, height = fields.get_value("width"), fields.get_value("height")
+            has_rate, numerator, denominator = fields.get_fraction("framerate")
         self._source.refuse_bomb(width, height)
-        known, above, below = shape.get_fraction("framerate")
         return DecodedPicture(
             width=width,
             height=height,
@@ -84,7 +87,7 @@ class _GObjectReader:
             taken_ns=arrival_ns,
             colour_space=ColourSpace.SRGB,
             colour_range=ColourRange.FULL,
-            frame_rate=above / below if known and below else 0.0,
+            frame_rate=numerator / denominator if has_rate and denominator else 0.0,
         )
 
     def _write(

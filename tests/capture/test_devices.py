@@ -29,6 +29,35 @@ def gstreamer(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         pytest.skip("GStreamer is not installed (Debian: python3-gi gir1.2-gst-plugins-base-1.0)")
 
 
+# A mock of gi/overrides/Gst.py in python3-gst-1.0 1.26.2; .ci/guides runs the real one.
+WRAPPED_STRUCTURES = """
+import contextlib
+import gi
+
+gi.require_version("Gst", "1.0")
+from gi.repository import Gst
+
+def get_structure(caps, index, original=Gst.Caps.get_structure):
+    structure = original(caps, index)
+    return contextlib.nullcontext(structure) if hasattr(structure, "get_value") else structure
+
+Gst.Caps.get_structure = get_structure
+"""
+
+
+@pytest.fixture
+def wrapped_structures(gstreamer, monkeypatch, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(WRAPPED_STRUCTURES)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+
+
+@pytest.mark.usefixtures("wrapped_structures", "own_fork_server")
+def test_a_pipeline_is_read_with_the_bindings_of_debian_13(cameras):
+    camera = cameras.add("gst:videotestsrc is-live=true ! video/x-raw,width=322,height=240")
+    shapes = cameras.read(camera, count=3, visit=lambda frame: frame.pixels().shape)
+    assert shapes == [(240, 322, 3)] * 3
+
+
 @pytest.mark.usefixtures("gstreamer", "own_fork_server")
 def test_a_pipeline_is_read_and_its_end_and_its_mistakes_are_said(cameras: Cameras) -> None:
     caps = "video/x-raw,width=322,height=240,framerate=50/1"
