@@ -25,6 +25,7 @@ from edgesdk.files import write_atomically
 from edgesdk.inference.model_file import fingerprint, model_files
 from edgesdk.models.card_draft import Draft, draft_card
 from edgesdk.models.download import locked, storage_error, weights_beside
+from edgesdk.models.metadata import timm_settings
 from edgesdk.models.remote import (
     HubAddress,
     Progress,
@@ -218,25 +219,28 @@ def _check_exportable(hub: HubAddress, listing: _HubModel, files: list[str]) -> 
 
 
 def _export(hub: HubAddress, task: str, folder: Path, progress: Progress) -> Path:
-    """Exports with Optimum, in a process of its own. No code of the repository is run."""
+    """Exports with Optimum or timm, in a process of its own. No code of the repository is run."""
     model = folder / "model.onnx"
     if model.exists():
         return model
     _download(url_of(str(replace(hub, file=_WEIGHTS))), folder / _WEIGHTS, progress)
     progress(f"the ONNX export of {hub.repository}", 0, None)
     with tempfile.TemporaryDirectory(dir=folder.parent) as out:
-        command = [sys.executable, "-m", "optimum.exporters.onnx", "--model", str(folder)]
+        exported = Path(out, model.name).absolute()
+        source = str(folder.absolute())
+        command = ["optimum.exporters.onnx", "--model", source, "--task", task, "."]
+        if timm_settings(folder):
+            command = ["edgesdk.models.timm_export", source, str(exported)]
         ended = subprocess.run(
-            [*command, "--task", task, out],
+            [sys.executable, "-m", *command],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             cwd=out,
             check=False,
         )
-        exported = Path(out, model.name)
         if ended.returncode or not exported.exists():
             last = redact(ended.stderr.decode(errors="replace")).strip().rpartition("\n")[2]
-            raise ModelInvalid(f"Optimum cannot export {hub.repository}: {last[:300]}")
+            raise ModelInvalid(f"cannot export {hub.repository} to ONNX: {last[:300]}")
         exported.replace(model)
     os.unlink(folder / _WEIGHTS)
     return model

@@ -120,8 +120,7 @@ def metadata_beside(model: Path) -> dict[str, str]:
     found = {}
     if isinstance(config.get("id2label"), dict):
         found["names"] = repr(config["id2label"])
-    timm = config.get("pretrained_cfg")
-    if isinstance(timm, dict):
+    if timm := timm_settings(above):
         names = {"image_mean": "mean", "image_std": "std", "crop_pct": "crop_pct"}
         images = {ours: timm.get(theirs) for ours, theirs in names.items()}
     unit = 255 if images.get("do_rescale", True) else 1
@@ -140,6 +139,14 @@ def metadata_beside(model: Path) -> dict[str, str]:
     if (fraction := _crop_of(images)) is not None:
         found |= {"resize_type": "crop", "crop_fraction": str(fraction)}
     return found
+
+
+def timm_settings(folder: Path) -> dict[str, Any]:
+    """Returns the input settings in the ``config.json`` of a timm model; empty for other models."""
+    config = _json(folder / "config.json")
+    # Older repositories have them at the top level.
+    settings = config.get("pretrained_cfg", config if "architecture" in config else None)
+    return settings if isinstance(settings, dict) else {}
 
 
 def _crop_of(images: Mapping[str, Any]) -> float | None:
