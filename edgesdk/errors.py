@@ -269,9 +269,13 @@ class MessageError(WireError):
 
 
 class NetworkUnavailable(EdgeError):
-    """Reports that a package registry cannot be reached, or closed the connection."""
+    """Reports that a package registry cannot be reached, or closed the connection.
+
+    *retry_after_s* is the wait that the server asked for, or 0, if the failure seems transient.
+    """
 
     exit_code = 6
+    retry_after_s: float | None = None
 
 
 class SinkError(EdgeError):

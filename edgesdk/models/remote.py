@@ -12,14 +12,15 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
-from edgesdk.errors import EdgeError, ModelError, ModelNotFound, NetworkUnavailable, UsageError
+from edgesdk.errors import ModelError, ModelNotFound, NetworkUnavailable, UsageError
 from edgesdk.redaction import redact
 
 if TYPE_CHECKING:
@@ -36,9 +37,36 @@ _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _Result = TypeVar("_Result")
 _POLL_S = 0.1
 _MAX_RESUMES = 20
+_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
+_MAX_WAIT_S = 90.0  # in all, for a server that sends Retry-After
+_TRANSIENT = (408, 425, 429, 500, 502, 503, 504, 520, 521, 522, 523, 524)  # 52x: Cloudflare's
 _SEGMENT = r"[A-Za-z0-9][A-Za-z0-9._-]*"
 _HUB = re.compile(rf"hf://({_SEGMENT}/{_SEGMENT})(?:@({_SEGMENT}))?(?:/(.*))?")
+# During a TLS handshake, or from a proxy that is asked for a tunnel.
+_INTERRUPTED = re.compile(r"Connection reset|UNEXPECTED_EOF|EOF occurred|^(429|50[234]) ")
 _REMEDY = f"check the network and HTTPS_PROXY, or set {MIRROR_VARIABLE} to a mirror or a folder"
+
+
+class _Retries:
+    """Waits between the attempts of one download. waiting: called meanwhile; it may cancel."""
+
+    def __init__(self, waiting: Callable[[], None]) -> None:
+        self._waiting = waiting
+        self._delays_s = list(_RETRY_DELAYS_S)
+        self._left_s = _MAX_WAIT_S
+
+    def wait_or_raise(self, error: NetworkUnavailable) -> None:
+        """Returns when the next attempt is due. Raises *error* if there will be none."""
+        if error.retry_after_s is None or not self._delays_s:
+            raise error
+        delay_s = max(error.retry_after_s, self._delays_s.pop(0))
+        self._left_s -= delay_s
+        if self._left_s < 0:
+            raise error
+        due = monotonic() + delay_s
+        while monotonic() < due:
+            self._waiting()
+            sleep(_POLL_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +142,10 @@ def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = T
     """Completes the file *partial* from *place*, a URL or an absolute path.
 
     A download continues after the bytes that *partial* already has, and again after a broken
-    connection as long as each attempt brings more. timeout_s: limits the time to the response's
-    headers, including name resolution and redirects, and each silence after them.
+    connection as long as each attempt brings more. A transient failure of the server is retried,
+    not before its ``Retry-After``. An unreachable host is not, so an offline machine does not wait.
+    timeout_s: limits the time to the response's headers, including name resolution and redirects,
+    and each silence after them.
 
     :raises NetworkUnavailable: the host cannot be reached, or the connection broke.
     :raises ModelNotFound: the file is not there, or access was refused.
@@ -128,17 +158,29 @@ def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = T
         _check_size(place, os.path.getsize(place))
         shutil.copyfile(place, partial)
         return
+    retries = _Retries(lambda: progress(_file_name(place), _size(partial), None))
     for left in reversed(range(_MAX_RESUMES)):
         before = _size(partial)
         try:
             return _append(place, partial, progress, timeout_s)
-        except NetworkUnavailable:
-            if not left or _size(partial) <= before:
+        except NetworkUnavailable as error:
+            if not left:
                 raise
+            if _size(partial) <= before:
+                retries.wait_or_raise(error)
 
 
 def read_document(url: str, limit: int) -> bytes:
-    """Returns a response of at most *limit* bytes. Raises as :func:`transfer` does."""
+    """Returns a response of at most *limit* bytes. Retries and raises as :func:`transfer`."""
+    retries = _Retries(lambda: None)
+    while True:
+        try:
+            return _read(url, limit)
+        except NetworkUnavailable as error:  # noqa: PERF203
+            retries.wait_or_raise(error)
+
+
+def _read(url: str, limit: int) -> bytes:
     data = bytearray()
     with _response(url, 0, TIMEOUT_S, lambda: None) as response:
         _check_status(url, response)
@@ -150,7 +192,7 @@ def read_document(url: str, limit: int) -> bytes:
 
 
 def _append(url: str, partial: Path, progress: Progress, timeout_s: float) -> None:
-    name, done = unquote(urlsplit(url).path.rpartition("/")[2]), _size(partial)
+    name, done = _file_name(url), _size(partial)
     with _response(url, done, timeout_s, lambda: progress(name, done, None)) as response:
         if done and response.status_code == 416:  # complete already, or the digest will differ
             return
@@ -193,7 +235,13 @@ def _response(
         why = redact(str(error)) or type(error).__name__
         if isinstance(error, httpx.TimeoutException):
             why = f"no response within {timeout_s:g} s"
-        raise NetworkUnavailable(f"cannot download {_shown(url)}: {why}; {_REMEDY}") from None
+        failure = NetworkUnavailable(f"cannot download {_shown(url)}: {why}; {_REMEDY}")
+        is_broken = isinstance(
+            error, httpx.ReadError | httpx.WriteError | httpx.RemoteProtocolError
+        )
+        if is_broken or _INTERRUPTED.search(why):
+            failure.retry_after_s = 0.0
+        raise failure from None
 
 
 def _send(
@@ -230,17 +278,37 @@ def _check_status(url: str, response: httpx.Response) -> None:
     status = response.status_code
     if status in (200, 206):
         return
-    kind: type[EdgeError] = NetworkUnavailable if status == 429 or status >= 500 else ModelNotFound
-    remedy = "try again later" if kind is NetworkUnavailable else "check the address"
+    what = f"cannot download {_shown(url)}: HTTP status {status}"
+    if status in _TRANSIENT or status >= 500:
+        delay_s = _retry_after_s(response.headers.get("retry-after", ""))
+        when = f"in {delay_s:.0f} s" if delay_s >= 1 else "later"
+        failure = NetworkUnavailable(f"{what}; try again {when}")
+        failure.retry_after_s = delay_s if status in _TRANSIENT else None
+        raise failure
+    remedy = "check the address"
     if status in (401, 403):
         on_hub = url.startswith(f"{hub_endpoint()}/")
         remedy = "check the name, or set HF_TOKEN for a private model" if on_hub else _REMEDY
-    raise kind(f"cannot download {_shown(url)}: HTTP status {status}; {remedy}")
+    raise ModelNotFound(f"{what}; {remedy}")
+
+
+def _retry_after_s(header: str) -> float:
+    """Reads ``Retry-After``, which is seconds or a date (RFC 9110, 10.2.3); 0 if it is neither."""
+    with suppress(ValueError, OverflowError):
+        if header.isdecimal():
+            return float(header[:12])
+        if date := parsedate_tz(header):
+            return max(0.0, mktime_tz(date) - time())
+    return 0.0
 
 
 def _check_size(place: str, size: int) -> None:
     if size > MAX_FILE_BYTES:
         raise ModelError(f"{_shown(place)} is larger than {MAX_FILE_BYTES >> 20} MiB")
+
+
+def _file_name(url: str) -> str:
+    return unquote(urlsplit(url).path.rpartition("/")[2])
 
 
 def _size(file: Path) -> int:

@@ -11,13 +11,15 @@ from typing import Any
 
 class FileServer(ThreadingHTTPServer):
     """files: bodies by path, or the address to redirect to. cut: bytes sent of each of the next
-    responses before the connection closes. requests: path, Range and Authorization of each."""
+    responses before the connection closes. failures: status and headers of the next responses; with
+    status 0, the connection closes instead. requests: path, Range and Authorization of each."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.files: dict[str, bytes | str] = {}
         self.cut: list[int] = []
+        self.failures: list[tuple[int, dict[str, str]]] = []
         self.ranges = True
         self.requests: list[tuple[str, str | None, str | None]] = []
 
@@ -28,6 +30,9 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         wanted = self.headers["Range"]
         self.server.requests.append((self.path, wanted, self.headers["Authorization"]))
+        if self.server.failures:
+            status, headers = self.server.failures.pop(0)
+            return self._head(status, **headers) if status else None
         body = self.server.files.get(self.path)
         if body is None:
             return self._head(404)

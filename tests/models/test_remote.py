@@ -5,13 +5,22 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import time
 from collections.abc import Callable, Iterator
+from email.utils import formatdate
 from pathlib import Path
 
 import pytest
 
 from edgesdk.cluster.model_stream import _portable_card
-from edgesdk.errors import CardError, DigestMismatch, ModelError, ModelNotFound, NetworkUnavailable
+from edgesdk.errors import (
+    Cancelled,
+    CardError,
+    DigestMismatch,
+    ModelError,
+    ModelNotFound,
+    NetworkUnavailable,
+)
 from edgesdk.models import ModelCard, ModelRegistry, importing, load_card, remote
 from tests.conftest import colours_model
 from tests.models.file_server import FileServer, file_server
@@ -36,6 +45,7 @@ shape = [1, 8, 8, 3]
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FileServer]:
+    monkeypatch.setattr(remote, "_RETRY_DELAYS_S", (0.0,) * 4)
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
     with file_server() as found:
@@ -72,14 +82,58 @@ def test_a_download_follows_redirects_reports_progress_and_happens_once(
 def test_a_broken_download_resumes_in_the_same_run_and_in_the_next(
     server: FileServer, tmp_path: Path, ranges: bool
 ) -> None:
-    server.ranges, server.cut = ranges, [1000, 0]
+    server.ranges, server.cut = ranges, [1000, *[0] * 5]
     card = card_for(tmp_path, f"{server.url}/m.onnx")
     with pytest.raises(NetworkUnavailable, match="cannot download"):
         pull(card)
     assert not card.is_present(card.variants[0])
     assert pull(card) == DATA
     assert [wanted for _, wanted, _ in server.requests][:2] == [None, "bytes=1000-"]
-    assert server.requests[2][1] == ("bytes=1000-" if ranges else None)
+    assert server.requests[-1][1] == ("bytes=1000-" if ranges else None)
+
+
+@pytest.mark.parametrize("status", [0, 408, 429, 500, 502, 503, 504])
+def test_a_transient_failure_is_retried(server, tmp_path, status):
+    server.failures = [(status, {"Retry-After": "soon"})] * 4
+    assert pull(card_for(tmp_path, f"{server.url}/m.onnx")) == DATA
+    server.failures = [(status, {})] * 4
+    assert remote.read_document(f"{server.url}/m.onnx", len(DATA)) == DATA
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "requests"),
+    [(503, NetworkUnavailable, 5), (501, NetworkUnavailable, 1), (403, ModelNotFound, 1)],
+)
+def test_retries_end(server, tmp_path, status, error, requests):
+    server.failures = [(status, {})] * 10
+    with pytest.raises(error, match=f"HTTP status {status}"):
+        pull(card_for(tmp_path, f"{server.url}/m.onnx"))
+    assert len(server.requests) == requests
+
+
+@pytest.mark.parametrize("as_date", [False, True])
+def test_a_retry_waits_for_retry_after(server, tmp_path, as_date):
+    due = int(time.time()) + 2
+    server.failures = [(429, {"Retry-After": formatdate(due, usegmt=True) if as_date else "2"})]
+    assert pull(card_for(tmp_path, f"{server.url}/m.onnx")) == DATA
+    assert time.time() >= due
+
+
+def test_a_long_retry_after_is_reported_instead_of_awaited(server, tmp_path):
+    server.failures = [(503, {"Retry-After": "3600"})]
+    with pytest.raises(NetworkUnavailable, match="try again in 3600 s"):
+        pull(card_for(tmp_path, f"{server.url}/m.onnx"))
+    assert len(server.requests) == 1
+
+
+def test_the_wait_for_a_retry_can_be_cancelled(server, tmp_path):
+    def cancel(*progress):
+        if server.requests:
+            raise Cancelled("stopped")
+
+    server.failures = [(503, {"Retry-After": "80"})]
+    with pytest.raises(Cancelled):
+        remote.transfer(f"{server.url}/m.onnx", tmp_path / "partial", cancel)
 
 
 def test_other_bytes_are_never_published_and_do_not_spoil_the_next_attempt(
@@ -90,7 +144,7 @@ def test_other_bytes_are_never_published_and_do_not_spoil_the_next_attempt(
     with pytest.raises(DigestMismatch):
         pull(card)
     assert not card.is_present(card.variants[0])
-    server.cut = [10, 0]
+    server.cut = [10, *[0] * 5]
     with pytest.raises(NetworkUnavailable):
         pull(card)
     server.files["/m.onnx"] = DATA
