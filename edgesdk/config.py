@@ -251,6 +251,8 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
             three times the deadline if that is more.
         start_timeout: With process isolation: the time limit for importing its file, and for an
             operator's constructor and first call. Default: 60 s, or ``timeout`` if that is more.
+        models: Model names by requirement, in place of the node's own choices. They apply to all
+            of its applications. ``edgesdk manage`` sets this for the machines that it starts.
     """
 
     app: Annotated[
@@ -287,6 +289,9 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     memory: Annotated[str, _text(SIZE_FORM, 100)] | None = None
     timeout: Duration | None = None
     start_timeout: Duration | None = None
+    models: Annotated[
+        dict[str, str] | None, Meta(description='a table, such as { "detect" = "yolox-s" }')
+    ] = None
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -287,6 +287,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     emulated: EmulatedTimes | None = None
     placed: Placed = Placed()
     devices_lost: dict[str, str] = {}  # the last failure's reason; some devices have recovered
+    fallbacks: tuple[str, ...] = ()  # a warning for each fallback model in use
 
 
 class DemoHalf(msgspec.Struct, frozen=True, kw_only=True):

@@ -219,13 +219,14 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the response of ``/pool``: the detector pool as known to *node*, or None if there
-    is none.
+    is none. *fallbacks* is as in :class:`NodeSnapshot`.
     """
 
     schema: Literal[1] = 1
     node: str
     pool: PoolView | None = None
     membership: MembershipView | None = None
+    fallbacks: tuple[str, ...] = ()
 
 
 ApplicationState = Literal["running", "slow", "failing", "stalled", "restarting", "quarantined"]
@@ -274,6 +275,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         pool: The detector pool's status, if this node serves one.
         health: The state of each application's own code, by application.
         membership: The state of the node's certificate, if it is in a cluster.
+        fallbacks: A warning, with its remedy, for each fallback model in use.
     """
 
     name: str
@@ -294,6 +296,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     pool: PoolView | None = None
     health: Mapping[str, ApplicationHealth] = {}
     membership: MembershipView | None = None
+    fallbacks: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

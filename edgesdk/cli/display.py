@@ -154,6 +154,8 @@ def _footer(now: NodeSnapshot) -> Text:
     for app, camera, frames in _pairs(now):
         if frames.count_warning:
             footer.append(f"\n{app} on {camera}: {frames.count_warning}", "not dim yellow")
+    for warning in now.fallbacks:
+        footer.append(f"\n{warning}", "not dim yellow")
     return footer
 
 
@@ -308,6 +310,7 @@ def summary_lines(summary: RunSummary) -> list[str]:
         )
     inferred = ", ".join(f"{card} {count}" for card, count in summary.inferences.items())
     lines.append(f"inferences: {inferred or 'none'}")
+    lines += [f"warning: {warning}" for warning in summary.fallbacks]
     lines += _overload(summary)
     for sink in summary.sinks.values():
         if sink.pending or sink.discarded:

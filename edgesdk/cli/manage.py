@@ -29,11 +29,13 @@ from edgesdk.cli.options import (
 )
 from edgesdk.cluster.administration import operator_of
 from edgesdk.errors import UsageError
+from edgesdk.models import ModelRegistry
 from edgesdk.planner import Plan, solve
 from edgesdk.provision.apply import FleetRun, apply_plan
 from edgesdk.provision.budget import Account, Budget
 from edgesdk.provision.cloud_driver import usable_driver
 from edgesdk.provision.ec2 import Ec2Access
+from edgesdk.provision.fleet_models import with_fleet_models
 from edgesdk.provision.fleet_report import ManageDocument
 from edgesdk.provision.local import LocalProcesses
 from edgesdk.provision.manager import (
@@ -148,6 +150,8 @@ def manage(
         if not as_json:
             _show_dry_run(found, document)
     else:
+        if provider != "cluster":  # existing nodes keep the models that their history is keyed by
+            streams = with_fleet_models(streams, ModelRegistry(), _tell)
         account = Budget() if budget is None else _account(folder, budget)
         source: Provider
         if provider == "local":

@@ -111,6 +111,7 @@ def look_at_pool() -> tuple[PoolDocument, RenderableType]:
         if own.valid:
             until = time.strftime("%Y-%m-%d", time.gmtime(own.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]
+    parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in found.fallbacks]
     return found, Group(*parts)
 
 

@@ -331,7 +331,7 @@ class Member:
             operators=self.scheduler.names(self.scheduler.installed()),
             programs=node.config.node.programs,
             health=node.health(),
-            warnings=list(self.certificates.view().warnings),
+            warnings=[*self.certificates.view().warnings, *node.fallback_warnings()],
             loading=self.model_placer.loading(),
             groups=GroupCounts(
                 kept=own.kept,

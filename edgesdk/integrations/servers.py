@@ -106,8 +106,10 @@ class IntegrationServers:
                 obtained = self._node.registry.obtain(self._config.model)
                 self.detection.no_default = ""
                 self.detection.load(obtained.card)
+                warning = f"{obtained.fallback} The download is retried while serving."
+                self._node.fallbacks["pool"] = [warning] if obtained.fallback else []
                 if obtained.fallback and self._default is None:
-                    log.warning("%s The download is retried while serving.", obtained.fallback)
+                    log.warning("%s", warning)
                 elif not obtained.fallback and self._default is not None:
                     log.warning("HTTP clients are now served by %s", obtained.card.name)
                 self._default = obtained.card

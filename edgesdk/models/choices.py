@@ -31,11 +31,13 @@ class ModelChoices(msgspec.Struct, kw_only=True):
 
     chosen: model names by requirement, exactly as the application writes it. inherited: the models
     that an earlier release had installed; its applications may have used them without a record.
+    confirmed: the requirements whose model the user chose, so that it is no fallback.
     """
 
     schema: int = _FORMAT
     chosen: dict[str, str] = {}
     inherited: list[str] = []
+    confirmed: list[str] = []
 
 
 def read_choices(file: Path) -> ModelChoices | None:

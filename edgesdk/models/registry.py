@@ -29,8 +29,8 @@ from edgesdk.models.card_schema import PackageSource, Sha256
 from edgesdk.models.choices import ChoiceStore, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
 from edgesdk.models.remote import TIMEOUT_S, Progress
+from edgesdk.models.requirements import PACKAGED, RankedModel, missing_classes, rank_models
 from edgesdk.models.requirements import TASKS as TASKS
-from edgesdk.models.requirements import RankedModel, missing_classes, rank_models
 from edgesdk.models.requirements import Requirements as Requirements
 from edgesdk.models.requirements import parse_requirements as parse_requirements
 from edgesdk.models.requirements import quality_of as quality_of
@@ -280,7 +280,11 @@ class ModelRegistry:
 
     @contextmanager
     def choosing(
-        self, progress: Progress | None = None, *, stored: StoredChoices = dict
+        self,
+        progress: Progress | None = None,
+        *,
+        stored: StoredChoices = dict,
+        pinned: Mapping[str, str] | None = None,
     ) -> Iterator[Callable[[str], ModelCard]]:
         """Yields a :meth:`resolve` for applications that are about to run.
 
@@ -288,6 +292,8 @@ class ModelRegistry:
         succeeds, all choices are recorded, and only :meth:`choose` changes them afterwards.
 
         stored: consulted only for a requirement that the cache has no choice for.
+        pinned: model names by requirement, in place of the recorded choices. A failed download
+        is then an error. A name that does not meet its requirement here is ignored.
         """
         is_new = not self._choices.exists()
         chosen: dict[str, str] = {}
@@ -303,7 +309,8 @@ class ModelRegistry:
             if sized:
                 return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
             if reference not in chosen and self.is_requirement(reference):
-                chosen[reference] = self._choose_for_run(reference, used_before, progress)
+                name = self._pinned(reference, (pinned or {}).get(reference, ""), progress)
+                chosen[reference] = name or self._choose_for_run(reference, used_before, progress)
             return self.resolve(chosen.get(reference, reference))
 
         yield resolve
@@ -313,6 +320,14 @@ class ModelRegistry:
                     choices.chosen |= chosen
         except ModelError as error:
             log.warning("the choice of models was not recorded: %s", error)
+
+    def _pinned(self, requirement: str, name: str, progress: Progress | None) -> str:
+        """Pulls the model *name* and returns that name; empty if it does not meet *requirement*."""
+        for model in self._ranked(requirement) if name else ():
+            if model.card.name == name:
+                self._provide(model.card, progress)
+                return name
+        return ""
 
     def _choose_for_run(
         self, reference: str, used_before: Callable[[str], str], progress: Progress | None
@@ -356,7 +371,17 @@ class ModelRegistry:
         self._provide(card, progress)
         with self._choices.editing() as choices:
             choices.chosen[requirement] = card.name
+            choices.confirmed = sorted({*choices.confirmed, requirement})
         return card
+
+    def preferred_to_fallback(self, requirement: str, model: str) -> str:
+        """Returns the name of the model in whose place *requirement* uses *model* as a fallback;
+        empty if *model* is no fallback, or the user chose it."""
+        if model not in PACKAGED or not self.is_requirement(requirement):
+            return ""
+        best, choices = self._ranked(requirement)[0].card, self._choices.read()
+        is_confirmed = requirement in choices.confirmed and choices.chosen.get(requirement) == model
+        return best.name if _from_publisher(best) and not is_confirmed else ""
 
     def choices(self) -> dict[str, str]:
         """Returns the recorded model names by requirement."""

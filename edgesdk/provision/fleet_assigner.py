@@ -166,6 +166,8 @@ class FleetAssigner:
                 rate["keyframes"] = True  # earlier releases ignore it
             app = apps.setdefault(stream.klass, {"app": stream.app, "cameras": [], **rate})
             app["cameras"].append(stream.camera)
+            if stream.models:
+                app["models"] = dict(stream.models)  # earlier releases ignore it
         found = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
         if self._results:
             found["results"] = True

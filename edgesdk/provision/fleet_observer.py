@@ -242,7 +242,11 @@ class FleetObserver:
 
 @dataclass(frozen=True, slots=True)
 class ManagedStream:
-    """Describes one camera of one class: the application on it, and its desired rate."""
+    """Describes one camera of one class: the application on it, and its desired rate.
+
+    models: the fleet's model for each of the application's requirements; without one, a machine
+    chooses.
+    """
 
     klass: str
     camera: str
@@ -252,6 +256,7 @@ class ManagedStream:
     pixels: int = 0
     stateless: bool = True
     keyframes: bool = False
+    models: tuple[tuple[str, str], ...] = ()
 
     @property
     def name(self) -> str:

@@ -165,6 +165,7 @@ class Node(DeprecatedNodeMembers):
         self._since: Pairs = dict.fromkeys(self.spec.pairs, 0)
         self._reloads = 0
         self.plan: ExecutionPlan | None = None
+        self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, of applications and of the pool
         self.pool: Callable[[], PoolView | None] | None = None
         """Set by a detector pool that runs beside this node; used by :meth:`snapshot`."""
         self.membership: Callable[[], MembershipView] | None = None
@@ -263,7 +264,8 @@ class Node(DeprecatedNodeMembers):
         member, spec = self.inference.member, self.spec
         try:
             spec.check()
-            plan = self.plan = self._compile(spec, {}, progress, cancel)
+            plan, self.fallbacks["applications"] = self._compile(spec, {}, progress, cancel)
+            self.plan = plan
             self.model_manager.check(plan.models)
             if member is not None:
                 member.join(self)
@@ -468,11 +470,18 @@ class Node(DeprecatedNodeMembers):
         """Returns whether the node has started."""
         return self._started_ns > 0
 
+    def fallback_warnings(self) -> tuple[str, ...]:
+        """Returns a warning, with its remedy, for each fallback model in use."""
+        return tuple(text for warnings in list(self.fallbacks.values()) for text in warnings)
+
     def _compile(
         self, spec: NodeSpec, since: Pairs, progress: Progress, cancel: threading.Event
-    ) -> ExecutionPlan:
-        plan = compile_with_choices(spec, since, self.registry, progress, cancel)
-        return with_ladders(plan, spec, self.registry.resolve)
+    ) -> tuple[ExecutionPlan, list[str]]:
+        """Returns the plan, and a warning for each fallback model in it."""
+        warnings: list[str] = []
+        registry = self.registry
+        plan = compile_with_choices(spec, since, registry, progress, cancel, warn=warnings.append)
+        return with_ladders(plan, spec, registry.resolve), warnings
 
     def _load_models(
         self, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
@@ -505,7 +514,7 @@ class Node(DeprecatedNodeMembers):
         self._reloads += 1
         began_ns = time.monotonic_ns()
         since = after.since(before, self._since, self._reloads)
-        plan = self._compile(after, since, progress, cancel)
+        plan, fallbacks = self._compile(after, since, progress, cancel)
         self.model_manager.check(plan.models)
         registry = self.inference.operator_registry
         loaded, operators = set(self.model_manager.models), registry.ids
@@ -541,6 +550,7 @@ class Node(DeprecatedNodeMembers):
             self.model_manager.unload_all(self.model_manager.models.keys() - loaded)
             store.sinks.close_some(set(store.sinks.opened()) - set(opened), _CLOSE_SINKS_S)
             raise
+        self.fallbacks["applications"] = fallbacks
         registry.rebind(offered)
         self.model_manager.keep(models.keys())
         end = time.monotonic() + _LEAVE_S

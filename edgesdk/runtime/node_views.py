@@ -68,6 +68,7 @@ def take_snapshot(node: Node) -> NodeSnapshot:
         pool=None if node.pool is None else node.pool(),
         health=node.health(),
         membership=None if node.membership is None else node.membership(),
+        fallbacks=node.fallback_warnings(),
     )
 
 
@@ -88,6 +89,7 @@ def summarise(node: Node) -> RunSummary:
             for device in executor.devices()
             if device.last_loss is not None
         },
+        fallbacks=node.fallback_warnings(),
     )
 
 

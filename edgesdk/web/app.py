@@ -75,7 +75,10 @@ def node_routes(
         ``pool`` is null if the node does not serve a pool.
         """
         now = view.snapshot()
-        return json_response(PoolDocument(node=now.name, pool=now.pool, membership=now.membership))
+        status = PoolDocument(
+            node=now.name, pool=now.pool, membership=now.membership, fallbacks=now.fallbacks
+        )
+        return json_response(status)
 
     async def preview(request: Request) -> Response:
         """Returns a live preview of a camera with its detections drawn in. ``kind`` is ``jpg`` for

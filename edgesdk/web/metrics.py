@@ -57,6 +57,8 @@ class _NodeCollector(Collector):
         yield from _work(now)
         yield from _devices(now)
         yield from _sinks(now)
+        what = "The number of model requirements that use a fallback model."
+        yield _gauge("fallback_models", what, [], [((), len(now.fallbacks))])
         if now.membership is not None:
             yield from _membership(now.membership)
         if now.pool is not None:

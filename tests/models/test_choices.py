@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import shlex
 import shutil
 import socket
 import threading
@@ -14,13 +15,17 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
-from edgesdk.config import Config, HistoryConfig, NodeConfig
+from edgesdk.config import ApplicationConfig, CameraConfig, Config, HistoryConfig, NodeConfig
 from edgesdk.errors import ModelError, ModelNotFound, UsageError
 from edgesdk.graph.ladders import in_classes_of
 from edgesdk.models import ModelRegistry
 from edgesdk.models import registry as registry_module
 from edgesdk.models.remote import MIRROR_VARIABLE
+from edgesdk.provision.fleet_assigner import FleetAssigner
+from edgesdk.provision.fleet_models import with_fleet_models
+from edgesdk.provision.fleet_observer import ManagedStream
 from edgesdk.runtime import Node, model_choice
+from edgesdk.runtime.agent import read_assignments
 from edgesdk.runtime.model_choice import compile_with_choices
 from tests.conftest import Cards
 from tests.waiting import PATIENCE
@@ -110,6 +115,66 @@ def test_a_silent_network_falls_back_and_names_the_missing_classes(
     assert "no response within 0.1 s" in caplog.text
     assert "Missing classes: bicycle, car, motorcycle" in caplog.text
     assert registry.choices() == {PERSON: "person-ssdlite"}
+
+
+def warnings_of(cache, **app_keys):
+    """Compiles a person detector; returns its model's name and the node's warnings."""
+    (cache / "app.py").write_text(
+        "import edgesdk as edge\n"
+        f"@edge.app\ndef people(camera: edge.Camera): return camera.detect({PERSON!r})\n"
+    )
+    config = Config(
+        node=NodeConfig(cache=str(cache), state=str(cache / "state")),
+        cameras={"yard": CameraConfig(uri="synthetic:")},
+        apps={"people": ApplicationConfig(app=f"{cache}/app.py:people", **app_keys)},
+    )
+    warnings = []
+    spec = Node(config=config).spec
+    plan = compile_with_choices(spec, {}, ModelRegistry(cache), warn=warnings.append)
+    return next(one.model.name for one in plan.operators if one.model), warnings
+
+
+@pytest.mark.parametrize("choice", [[], ["person-ssdlite"]])
+def test_a_fallback_is_reported_at_every_start_until_its_command_is_run(
+    tmp_path, in_process, choice
+):
+    install(tmp_path, "person-ssdlite")
+    assert warnings_of(tmp_path)[0] == "person-ssdlite"
+    install(tmp_path, "yolox-nano")
+    model, (warning,) = warnings_of(tmp_path)
+    assert model == "person-ssdlite"
+    assert "person-ssdlite instead of yolox-nano" in warning
+    command = shlex.split(warning.rpartition(": edgesdk ")[2])
+    assert in_process(*command, *choice)[0] == 0
+    assert warnings_of(tmp_path) == (choice[0] if choice else "yolox-nano", [])
+
+
+def test_a_pinned_model_replaces_the_nodes_choice_and_never_falls_back(tmp_path):
+    install(tmp_path, "person-ssdlite")
+    assert warnings_of(tmp_path)[0] == "person-ssdlite"
+    with pytest.raises(ModelNotFound, match=r"yolox_tiny\.onnx"):
+        warnings_of(tmp_path, models={PERSON: "yolox-tiny"})
+    install(tmp_path, "yolox-tiny", "yolox-s")
+    assert warnings_of(tmp_path, models={PERSON: "yolox-tiny"}) == ("yolox-tiny", [])
+    _, (warning,) = warnings_of(tmp_path, models={PERSON: "custom"})
+    assert "this node has no model custom" in warning
+
+
+def test_a_fleet_keeps_one_model_per_requirement(tmp_path):
+    registry = install(tmp_path, "yolox-tiny")
+    (tmp_path / "app.py").write_text(
+        "import edgesdk as edge\n@edge.app\ndef both(camera: edge.Camera):\n"
+        f"    return {{'a': camera.detect({PERSON!r}), 'b': camera.detect('yolox-nano')}}\n"
+    )
+    streams = [ManagedStream("both", c, "synthetic:", f"{tmp_path}/app.py:both", 1) for c in "ab"]
+    for _ in range(2):
+        messages = []
+        pinned = with_fleet_models(streams, registry, messages.append)
+        assert [stream.models for stream in pinned] == [((PERSON, "yolox-tiny"),)] * 2
+        assert messages == [f'the fleet uses yolox-tiny for "{PERSON}"']
+        install(tmp_path, "yolox-s")
+    assignment = FleetAssigner(pinned, None, None, print).document([0, 1])
+    assert read_assignments(assignment).apps["both"].models == {PERSON: "yolox-tiny"}
 
 
 def test_a_class_that_no_fallback_has_is_an_error_and_records_nothing(tmp_path: Path) -> None:

@@ -167,7 +167,7 @@ async function poll() {
   try {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
     show(now, detection.pool);
-    showWarnings(detection.membership?.warnings ?? []);
+    showWarnings([...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
   } catch {
     const status = document.getElementById("status");
     status.textContent = "node not responding";
