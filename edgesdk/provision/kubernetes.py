@@ -180,7 +180,7 @@ class KubernetesJobs:
             with self._lock:
                 self._tried_s[name] = time.monotonic()
                 self._why = str(error)
-                if isinstance(error, KubernetesError) and 400 <= error.status < 429:
+                if isinstance(error, KubernetesError) and error.is_refusal:
                     self._backoff.failed(kind)
             raise
         return name
@@ -283,7 +283,7 @@ class KubernetesJobs:
                 work()
             except EdgeError as error:  # noqa: PERF203
                 # The mirrors report an outage.
-                is_outage = isinstance(error, KubernetesError) and not 400 <= error.status < 429
+                is_outage = isinstance(error, KubernetesError) and not error.is_refusal
                 if not is_outage and said != (said := str(error)):
                     self._told(said)
             except Exception:

@@ -1,36 +1,51 @@
 """Calls the Kubernetes API through lightkube, and mirrors a fleet's objects.
 
-Errors are handled as the Kubernetes API conventions specify under "HTTP Status codes" and "Response
-Status Kind". Importing this module needs the ``kubernetes`` extra.
+Errors are handled by their ``reason``, as the Kubernetes API conventions specify under "Response
+Status Kind": one status code covers several, and a proxy or a webhook may send any code.
+Importing this module needs the ``kubernetes`` extra.
 """
 
 from __future__ import annotations
 
-import os
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import httpx2
 import msgspec
-from lightkube import ApiError, Client, ConfigError, KubeConfig
+from lightkube import ApiError, Client, ConfigError
 from lightkube.resources.batch_v1 import Job
 from lightkube.resources.core_v1 import Event, Pod, Secret, Service
 from lightkube.types import CascadeType, PatchType
 
 from edgesdk.capture.clock import Backoff
 from edgesdk.errors import ProviderError, UsageError
+from edgesdk.provision.kubeconfig import current_context, kubeconfig_files
+from edgesdk.provision.kubernetes_client import open_client
 from edgesdk.provision.kubernetes_objects import Document
 from edgesdk.provision.kubernetes_pods import printable
 
 T = TypeVar("T")
 
 _KINDS: dict[str, Any] = {kind.__name__: kind for kind in (Event, Job, Pod, Secret, Service)}
-_TRANSIENT = (429, 500, 502, 503, 504)
+# For a response without a reason. 404 has none: it must not pass for a Job that is gone.
+_REASONS = {
+    401: "Unauthorized",
+    403: "Forbidden",
+    408: "Timeout",
+    409: "Conflict",
+    410: "Gone",
+    429: "TooManyRequests",
+    500: "InternalError",
+    502: "ServiceUnavailable",
+    503: "ServiceUnavailable",
+    504: "Timeout",
+}
+_TRANSIENT = ("TooManyRequests", "InternalError", "ServiceUnavailable", "ServerTimeout", "Timeout")
+_EXPIRED = ("Expired", "Gone")
 _TRIES = 4
 _PATIENCE_S = 10.0  # the longest that one call waits for a server that throttles it
 _RETRY_S = 1.0  # the same for a server that fails
@@ -41,9 +56,16 @@ _FAILURES = (httpx2.HTTPError, ConfigError, msgspec.MsgspecError, OSError, KeyEr
 
 
 class KubernetesError(ProviderError):
-    """A failed API request. *status* is its HTTP status, or 0 if there was no response."""
+    """A failed API request. *status* is its HTTP status, or 0 if there was no response. *reason*
+    is the server's, such as ``AlreadyExists``, or empty."""
 
     status = 0
+    reason = ""
+
+    @property
+    def is_refusal(self) -> bool:
+        """Returns whether the server rejected the request itself, so that a retry will not help."""
+        return self.status > 0 and self.reason not in (*_TRANSIENT, "Conflict")
 
 
 def unknown_fields(document: Document) -> list[str]:
@@ -97,17 +119,16 @@ class KubernetesApi:
 
     def connect(self) -> Client:
         """Returns a new client with the current credentials, which the caller closes."""
-        files = [file for file in os.environ.get("KUBECONFIG", "").split(os.pathsep) if file]
-        file = self._kubeconfig or next(filter(os.path.exists, files), files[0] if files else None)
+        files = kubeconfig_files(self._kubeconfig)
         try:
-            config = KubeConfig.from_file(Path(file)) if file else KubeConfig.from_env()
-            return Client(config, self._namespace, httpx2.Timeout(self._timeout_s))
-        except Exception as error:  # YAML, TLS and lightkube each have their own errors
-            # A YAML error quotes the file, which holds credentials.
-            why = "it is not YAML" if "yaml" in type(error).__module__ else printable(error)
+            return open_client(current_context(files), self._namespace, self._timeout_s)
+        except (*_FAILURES, httpx2.InvalidURL) as error:
+            remedy = "set KUBECONFIG to a file with which kubectl reaches the cluster"
+            if isinstance(error, PermissionError):  # as k3s installs its file
+                remedy = "copy it to a file that this user can read, and set KUBECONFIG to that"
+            source = ", ".join(files) or "the default kubeconfig"
             raise KubernetesError(
-                f"kubernetes: cannot use {file or 'the default kubeconfig'}: {why or repr(error)}; "
-                "set KUBECONFIG to a file with which kubectl reaches the cluster"
+                f"kubernetes: cannot use {source}: {printable(error) or repr(error)}; {remedy}"
             ) from None
 
     def close(self) -> None:
@@ -123,7 +144,7 @@ class KubernetesApi:
         """Creates an object, and returns it; None if it exists, as after a lost response."""
         made = _KINDS[document["kind"]].from_dict(document)
         what = f"create {document['kind']} {made.metadata.name}"
-        found = self._call(what, lambda client: client.create(made), accept=409)
+        found = self._call(what, lambda client: client.create(made), accept=("AlreadyExists",))
         return None if found is None else dict(found.to_dict())
 
     def patch(self, kind: str, name: str, change: Document) -> None:
@@ -131,7 +152,7 @@ class KubernetesApi:
         self._call(
             f"patch {kind} {name}",
             lambda client: client.patch(_KINDS[kind], name, change, patch_type=PatchType.MERGE),
-            accept=404,
+            accept=("NotFound",),
         )
 
     def delete(self, kind: str, name: str) -> None:
@@ -139,7 +160,7 @@ class KubernetesApi:
         self._call(
             f"delete {kind} {name}",
             lambda client: client.delete(_KINDS[kind], name, cascade=CascadeType.FOREGROUND),
-            accept=404,
+            accept=("NotFound",),
         )
 
     def list(
@@ -155,22 +176,23 @@ class KubernetesApi:
             return {o.metadata.name: read(o.to_dict()) for o in listed}, listed.resourceVersion
 
         what = f"list {kind}s"
-        # 410: the continue token has expired. A list in one piece cannot expire.
-        found = self._call(what, lambda client: whole(client, self._page), accept=410)
+        # The continue token may expire. A list in one piece cannot expire.
+        found = self._call(what, lambda client: whole(client, self._page), accept=_EXPIRED)
         return found or self._call(what, lambda client: whole(client, None))  # type: ignore[no-any-return]
 
     def explained(self, what: str, error: Exception) -> KubernetesError:
         """Returns the error of the request *what*, with its remedy."""
-        status, remedy = 0, ""
+        status, reason, remedy = 0, "", ""
         if isinstance(error, ApiError):
             status = error.status.code or 0
             with suppress(AttributeError):  # an error in a watch has no response of its own
                 status = error.response.status_code
-            why = f"{status} {printable(error.status.message)}"
-            remedy = remedy_for(why) if status == 403 else ""
-            if status == 404 and "namespaces" in why:
+            reason = printable(error.status.reason) or _REASONS.get(status, "")
+            why = f"{status} {printable(error.status.message) or reason}"
+            remedy = remedy_for(why) if reason == "Forbidden" else ""
+            if reason == "NotFound" and "namespaces" in why:
                 remedy = "; create the namespace, or name another with --namespace"
-            if status == 401:
+            if reason == "Unauthorized":
                 remedy = "; the credentials have expired or are invalid: renew the kubeconfig"
         elif isinstance(error, httpx2.TransportError):
             why = f"the API server does not respond ({printable(error) or type(error).__name__})"
@@ -179,41 +201,44 @@ class KubernetesApi:
         found = KubernetesError(
             f"kubernetes: cannot {what} in namespace {self.namespace}: {why}{remedy}"
         )
-        found.status = status
+        found.status, found.reason = status, reason
         return found
 
     def _client(self, *, fresh: bool) -> Client:
         with self._lock:
             if fresh or time.monotonic() - self._connected_s > _CREDENTIALS_S:
                 self._connected_s = time.monotonic()
-                with suppress(KubernetesError):  # the file is being replaced
+                with suppress(KubernetesError):  # the file is being replaced, or a plugin failed
                     self._clients.append(self.connect())
                 while len(self._clients) > 2:
                     self._clients.pop(0).close()
             return self._clients[-1]
 
-    def _call(self, what: str, request: Callable[[Client], Any], accept: int = -1) -> Any:
-        """Returns the result of *request*, or None if it fails with the status *accept*."""
-        began_s, status = time.monotonic(), 0
+    def _call(self, what: str, request: Callable[[Client], Any], accept: Sequence[str] = ()) -> Any:
+        """Returns the result of *request*, or None if it fails for a reason in *accept*."""
+        began_s, reason = time.monotonic(), ""
         for attempt in range(_TRIES):
             until_s, error = self._blocked
-            patience_s = _PATIENCE_S if error.status == 429 else _RETRY_S if attempt else 0.0
+            is_throttled = error.reason == "TooManyRequests"
+            patience_s = _PATIENCE_S if is_throttled else _RETRY_S if attempt else 0.0
             if until_s > time.monotonic():
                 if until_s > began_s + patience_s:
                     break
                 time.sleep(max(0.0, until_s - time.monotonic()))
             try:
-                found = request(self._client(fresh=status == 401))
+                found = request(self._client(fresh=reason == "Unauthorized"))
             except (*_FAILURES, RuntimeError) as cause:  # RuntimeError: the client was closed
                 error = self.explained(what, cause)
-                if error.status == accept:
+                if error.reason in accept:
                     return None
-                if error.status in _TRANSIENT or isinstance(cause, httpx2.TransportError):
+                # A Conflict is a concurrent change, such as to the namespace's ResourceQuota.
+                tries_again = error.reason == "Conflict" or error.reason == "Unauthorized" != reason
+                if error.reason in _TRANSIENT or isinstance(cause, httpx2.TransportError):
                     wait_s = _retry_after(cause) or self._backoff.next()
                     self._blocked = time.monotonic() + wait_s, error
-                elif error.status not in (401, 409) or error.status == status:
+                elif not tries_again:
                     raise error from None
-                status = error.status
+                reason = error.reason
             else:
                 self._backoff.reset()
                 return found
@@ -297,14 +322,14 @@ class Mirror(Generic[T]):
             try:
                 if version is None:
                     version = self._list()
-                    if said is not None and said != 403:
+                    if said is not None and said != "Forbidden":
                         said = None
                         self._told(f"kubernetes: {self._kind}s can be listed again")
                 self._follow(version)
             except KubernetesError as error:
                 # A watch may break, or outlive its resource version, at any time.
-                if (version is None or error.status == 403) and said != error.status:
-                    said = error.status
+                if (version is None or error.reason == "Forbidden") and said != error.reason:
+                    said = error.reason
                     self._told(f"{error}; the fleet keeps running")
             version = None
             if time.monotonic() - began_s > _STABLE_S:

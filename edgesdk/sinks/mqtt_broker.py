@@ -50,6 +50,8 @@ class MqttBroker:
             try:
                 file = None if authorities is None else Path(authorities).expanduser()
                 self._tls = ssl.create_default_context(cafile=file)
+                if file:  # Python 3.13 rejects a home-made CA without a key usage extension
+                    self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
             except OSError as error:
                 why = "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
                 raise UsageError(
