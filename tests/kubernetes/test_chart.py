@@ -2,6 +2,7 @@
 
 import base64
 from contextlib import closing
+from secrets import token_urlsafe
 
 import pytest
 
@@ -12,6 +13,7 @@ from tests.kubernetes.cluster import CHART, EXAMPLE, SERVER
 from tests.waiting import wait_for
 
 INSTALL = ("install", "edgesdk", CHART)
+LIMIT = 1 << 20
 
 
 def test_the_example_installs_and_uninstalling_deletes_its_agents(namespace, tmp_path, monkeypatch):
@@ -46,6 +48,20 @@ def test_the_example_installs_and_uninstalling_deletes_its_agents(namespace, tmp
     namespace.helm("uninstall", "edgesdk")
     wait_for(lambda: not namespace.fleet_objects())
     assert len(namespace.get("persistentvolumeclaims")) == 2, "the results are kept"
+
+
+def test_a_plan_file_installs_up_to_the_secrets_limit_and_is_refused_beyond(namespace, tmp_path):
+    def install(size):
+        # Random passwords, because Helm compresses the release into a Secret of its own.
+        line = 'cam{0} = "rtsp://viewer:{1}@10.1.{2}.{3}:554/Streaming/Channels/101"\n'
+        cameras = (line.format(n, token_urlsafe(12), n // 250, n % 250) for n in range(20_000))
+        (tmp_path / "fleet.toml").write_text("".join(cameras)[:size])
+        namespace.helm(*INSTALL, "-f", EXAMPLE, "--set-file", f"fleet={tmp_path}/fleet.toml")
+
+    with pytest.raises(AssertionError, match="split the cameras among several releases"):
+        install(LIMIT)
+    install(LIMIT - 4000)
+    assert namespace.get("secrets", "--field-selector", "metadata.name=edgesdk-fleet")
 
 
 @pytest.mark.parametrize("release", ["1st", "123", "true", "9" * 53, "a.b"])

@@ -1,3 +1,11 @@
+{{- /* Kubernetes limits a Secret to 1 MiB. Helm stores the release in one too. */}}
+{{- $size := add (len .Values.fleet) (len .Values.portal.machines) (len (include "edgesdk.settings" . | repeat 2)) }}
+{{- range .Values.files }}
+{{- $size = add $size (len .) }}
+{{- end }}
+{{- if gt $size 1048576 }}
+{{- fail (printf "fleet and files have %d bytes, but their Secret holds 1048576 (about 12,000 cameras); split the cameras among several releases, or run edgesdk manage without the chart (see docs/kubernetes.md)" $size) }}
+{{- end }}
 # A Secret, because camera URIs contain passwords.
 apiVersion: v1
 kind: Secret
