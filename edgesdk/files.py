@@ -1,13 +1,17 @@
-"""Writes files atomically, and recognises a full disk."""
+"""Writes files atomically or into memory, and recognises a full disk."""
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import shutil
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 
 
 def is_disk_full(error: OSError) -> bool:
@@ -19,6 +23,27 @@ def free_bytes(path: Path) -> int:
     """Returns the free space of the disk on which *path* is, or would be created."""
     existing = next(place for place in (path, *path.absolute().parents) if place.exists())
     return shutil.disk_usage(existing).free
+
+
+def memory_file(name: str) -> int:
+    """Returns the descriptor of a new file in memory, which may be sealed. Raises OSError."""
+    # Python builds for old C libraries, such as conda-forge's, have no os.memfd_create.
+    libc = ctypes.CDLL(None, use_errno=True)
+    descriptor: int = libc.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
+@contextmanager
+def in_memory(data: bytes) -> Iterator[str]:
+    """Exposes bytes under a file path without using the disk, for APIs that require a path."""
+    descriptor = memory_file("edgesdk")
+    try:
+        os.write(descriptor, data)
+        yield f"/proc/self/fd/{descriptor}"
+    finally:
+        os.close(descriptor)
 
 
 def write_atomically(

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import ssl
 import threading
-from collections.abc import Iterator
 from datetime import datetime, timezone
 
 from cryptography import x509
 
 from edgesdk.cluster.pki import CertificateSubject, Credentials, Keys, key_pem, pem, subject_of
 from edgesdk.errors import BundleError, Cause, PeerError
+from edgesdk.files import in_memory
 
 
 class TlsContexts:
@@ -174,7 +172,7 @@ def _prepared(context: ssl.SSLContext, credentials: Credentials) -> ssl.SSLConte
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
     trusted = pem(credentials.authority) + pem(credentials.revocations.current)
-    with _in_memory(trusted) as path:
+    with in_memory(trusted) as path:
         context.load_verify_locations(path)
     _show_certificate(context, credentials)
     return context
@@ -222,16 +220,5 @@ def _read_exactly(connection: ssl.SSLSocket, count: int) -> bytes:
 
 def _show_certificate(context: ssl.SSLContext, credentials: Credentials) -> None:
     keys = credentials.keys
-    with _in_memory(pem(keys.certificate) + key_pem(keys.key)) as path:
+    with in_memory(pem(keys.certificate) + key_pem(keys.key)) as path:
         context.load_cert_chain(path)
-
-
-@contextlib.contextmanager
-def _in_memory(data: bytes) -> Iterator[str]:
-    """Exposes bytes under a file path without using the disk, for APIs that require a path."""
-    descriptor = os.memfd_create("edgesdk", os.MFD_CLOEXEC)
-    try:
-        os.write(descriptor, data)
-        yield f"/proc/self/fd/{descriptor}"
-    finally:
-        os.close(descriptor)

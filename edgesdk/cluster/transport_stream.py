@@ -15,6 +15,7 @@ from edgesdk.cluster.transport_connection import RECORD_BYTES, SecureConnection
 
 # The kernel would accept megabytes for a slow link, which could then no longer be cancelled.
 _KERNEL_UNSENT_BYTES = 128 << 10
+_TCP_NOTSENT_LOWAT = 25  # conda-forge's Python lacks the constant
 _WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -31,7 +32,7 @@ class CallStream:
         self.connection = connection
         self.sock = connection.sock
         self.sock.setblocking(False)
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES)
+        self.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES)
         self.unsent_bytes = 0
         self._unsent: deque[memoryview] = deque()
         self._is_open = True

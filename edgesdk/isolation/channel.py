@@ -15,7 +15,11 @@ import numpy as np
 
 from edgesdk.core.images import TensorFormat
 from edgesdk.core.yuv import Plane, YuvImage
+from edgesdk.files import memory_file
 from edgesdk.graph.frames import FrameView
+
+# From linux/fcntl.h; conda-forge's Python lacks them.
+_F_ADD_SEALS, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 2, 4
 
 
 class WorkerChannel:
@@ -84,11 +88,11 @@ class WorkerChannel:
         self._buffer, self._was_retained = None, True
 
     def _allocate(self, size: int) -> int:
-        descriptor = os.memfd_create("edgesdk-frame", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = memory_file("edgesdk-frame")
         try:
             os.ftruncate(descriptor, size)
             # If the worker could shrink the buffer, the agent's next write would raise SIGBUS.
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+            fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW)
             self._buffer = mmap.mmap(descriptor, size)
         except OSError:
             os.close(descriptor)

@@ -7,7 +7,6 @@ from __future__ import annotations
 import os
 import ssl
 import subprocess
-import tempfile
 import urllib.request
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +18,7 @@ import msgspec
 from lightkube import Client, KubeConfig
 from lightkube.config.models import Cluster, User
 
+from edgesdk.files import in_memory
 from edgesdk.provision.kubeconfig import (
     ClusterEntry,
     CredentialPlugin,
@@ -91,10 +91,9 @@ def _tls_context(cluster: ClusterEntry, user: UserEntry) -> ssl.SSLContext:
     else:
         context.load_default_certs()
     if certificate := _content(user.client_certificate_data, user.client_certificate):
-        with tempfile.NamedTemporaryFile() as file:  # ssl reads keys only from files
-            file.write(certificate + b"\n" + _content(user.client_key_data, user.client_key))
-            file.flush()
-            context.load_cert_chain(file.name)
+        key = _content(user.client_key_data, user.client_key)
+        with in_memory(certificate + b"\n" + key) as path:
+            context.load_cert_chain(path)
     return context
 
 
