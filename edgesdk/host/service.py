@@ -7,8 +7,10 @@ import grp
 import os
 import shlex
 import shutil
+import stat
 import subprocess
 import sys
+from collections.abc import Sequence
 from glob import glob
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -106,12 +108,13 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     folders += [] if config.results.out is None else [Path(config.results.out).parent]
     try:
         for folder in folders:
-            folder.mkdir(parents=True, exist_ok=True)  # the service cannot start without them
+            folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(
             f"cannot create {error.filename}: {error.strerror}; create it for the user "
             f"{getpass.getuser()}, or name another folder in {file}"
         ) from None
+    folders = list(dict.fromkeys(Path(os.path.abspath(folder)) for folder in folders))
     capabilities = []
     if os.geteuid() == 0:
         if any(folder.stat().st_uid for folder in shared):
@@ -128,16 +131,44 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     here = os.getcwd().replace("%", "%%")
     if command == "agent" and here.isprintable() and not here.endswith("\\"):
         settings.append(f"WorkingDirectory=-{here}")
+    for folder in folders:
+        settings += _recreating(folder.resolve())
     return render_unit(
         command,
         origin=f"Written by edgesdk {command} --install. To remove it: {removal(command)}",
         user=getpass.getuser(),
         groups=_device_groups(),
-        program=" ".join(quoted(word).replace("$", "$$") for word in program),
+        program=_command_line(program),
         settings=settings,
-        folders=map(os.path.abspath, folders),
+        folders=map(str, folders),
         capabilities=capabilities,
     )
+
+
+def _recreating(folder: Path) -> list[str]:
+    """Returns the settings that create *folder* again, as it is now, if it is missing at a start.
+
+    The service cannot do that itself, because the folder's parent is read-only for it.
+    """
+    status = folder.stat()
+    in_run = folder.is_relative_to("/run") and not folder.is_relative_to("/run/user")
+    if in_run and folder != Path("/run") and status.st_uid == os.geteuid():
+        # Preserved, because a container's mount would keep showing a deleted folder.
+        name = quoted(str(folder.relative_to("/run")))
+        return [f"RuntimeDirectory={name}", "RuntimeDirectoryPreserve=yes"]
+    # As the service's user: root would follow that user's symbolic links.
+    command = ["/usr/bin/setpriv", f"--reuid={os.geteuid()}", f"--regid={os.getegid()}"]
+    owner = f"-o {status.st_uid} -g {status.st_gid} " if os.geteuid() == 0 else ""
+    script = f'[ -e "$0" ] || install -d {owner}-m {stat.S_IMODE(status.st_mode):o} "$0"'
+    mount = next(filter(os.path.ismount, (folder, *folder.parents)), Path("/"))
+    if mount != Path("/"):  # without its disk, the recordings would fill the system's
+        script = f'mountpoint -q "$1" || exit 0; {script}'
+    command += ["--init-groups", "/bin/sh", "-c", script, str(folder), str(mount)]
+    return [f"ExecStartPre=-+{command[0]} {_command_line(command[1:])}"]
+
+
+def _command_line(arguments: Sequence[str]) -> str:
+    return " ".join(quoted(argument).replace("$", "$$") for argument in arguments)
 
 
 def _device_groups() -> list[str]:

@@ -77,12 +77,14 @@ def render_unit(
     """Returns the unit for ``edgesdk COMMAND``, which is ``agent``, ``serve`` or ``join``.
 
     origin: the comment on the first line. program: the command line, already :func:`quoted`.
-    settings: further lines of ``[Service]``. folders: where it may write, besides ``/tmp``.
+    settings: further lines of ``[Service]``. folders: where it may write, besides ``/tmp``. The
+    service starts even if one is missing.
     """
     pool = command != "agent"
     # An invalid configuration (exit code 2) needs a person. A pool must keep trying, because its
     # NVR is blind without it.
     stop = () if pool else ("RestartPreventExitStatus=2",)
+    optional = [f"-{folder}" for folder in dict.fromkeys(folders)]
     return _TEMPLATE.format(
         origin=origin,
         description=f"edgesdk {command}{': object detection for NVRs' if pool else ''}",
@@ -90,7 +92,7 @@ def render_unit(
         groups=" ".join(groups),
         settings="\n".join([*settings, *stop]),
         program=program,
-        folders=" ".join(map(quoted, dict.fromkeys(["/tmp", *folders]))),  # noqa: S108
+        folders=" ".join(map(quoted, ["/tmp", *optional])),  # noqa: S108
         capabilities=" ".join(capabilities),
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from edgesdk.config import load_config
+from edgesdk.host import service
 from edgesdk.host.service import service_unit
 from edgesdk.host.unit import example_unit
 
@@ -31,9 +33,46 @@ def unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def test_it_may_write_its_own_folders_and_tells_no_secret(unit: str, tmp_path: Path) -> None:
     (folders,) = [line for line in unit.splitlines() if line.startswith("ReadWritePaths=")]
-    assert f'"{tmp_path}/my state/edgesdk"' in folders
-    assert f'"{tmp_path}/frigate"' in folders
+    assert f'"-{tmp_path}/my state/edgesdk"' in folders
+    assert f'"-{tmp_path}/frigate"' in folders
     assert "s3cret" not in unit
+
+
+def run_preparations(unit):
+    """Runs the commands that create folders, without their change of user."""
+    for line in unit.splitlines():
+        if line.startswith("ExecStartPre=-+/usr/bin/setpriv"):
+            command = shlex.split(line.replace("$$", "$").replace("%%", "%"))
+            subprocess.run(command[command.index("/bin/sh") :], check=True, umask=0o077)
+
+
+def test_missing_folders_are_created_again_as_they_were(unit, tmp_path):
+    folders = [tmp_path / name for name in ("my state/edgesdk", "100%/edgesdk", "frigate")]
+    modes = [folder.stat().st_mode for folder in folders]
+    for name in ("my state", "100%", "frigate"):
+        shutil.rmtree(tmp_path / name)
+    run_preparations(unit)
+    assert [folder.stat().st_mode for folder in folders] == modes
+
+
+def test_the_history_is_not_created_while_its_disk_is_absent(tmp_path, monkeypatch):
+    file = tmp_path / "node.toml"
+    file.write_text('[node]\nstate = "own"\ncache = "own"\n[history]\npath = "disk/video"\n')
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path / "disk")
+    unit = service_unit("agent", file, load_config(file))
+    (tmp_path / "disk/video").rmdir()
+    run_preparations(unit)
+    assert not (tmp_path / "disk/video").exists()
+    assert f'"-{tmp_path}/disk/video"' in unit
+
+
+def test_a_folder_in_run_is_left_to_systemd(monkeypatch, tmp_path):
+    status = tmp_path.stat()
+    monkeypatch.setattr(Path, "stat", lambda path, **options: status)
+    assert service._recreating(Path("/run/frigate/socket")) == [
+        'RuntimeDirectory="frigate/socket"',
+        "RuntimeDirectoryPreserve=yes",
+    ]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make another user's folder")
