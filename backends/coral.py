@@ -6,7 +6,8 @@ per device. Each device therefore has a worker process that hosts all of its mod
 
 libedgetpu passes TensorFlow Lite's structs by value, so it works only with an interpreter that has
 the same layouts as the release that it was built for. With another one, the process crashes or
-the operator is not resolved.
+the operator is not resolved. The layouts have not changed from TensorFlow 2.17 to LiteRT 2.4
+(``tflite/core/c/common.h``), so a recent libedgetpu needs no interpreter of its own.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import subprocess
 import zlib
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import parse_qsl
@@ -41,14 +42,16 @@ _BUILT_FOR = "libedgetpu's TensorFlow"
 _UNUSED = "unusable tflite-runtime"
 # The release that Google's last libedgetpu, 16.0, is built for.
 _GOOGLES = "2.5"
+_LITERT = "ai-edge-litert"
+_LITERT_LAYOUT = (2, 17)  # the first TensorFlow release that is known to have LiteRT's layouts
 # The symptoms of a mismatch. They depend on what lies in memory beyond libedgetpu's structs.
 _MISMATCH = re.compile(
     r"SIGSEGV|SIGBUS|SIGILL|unresolved custom op\. Did you miss|lacks (edgetpu-custom-op|EdgeTpu)"
     r"|Unsupported data type in custom op handler"
 )
 _PAIR = (
-    "install libedgetpu and tflite-runtime for the same TensorFlow release, such as 2.17.1 from "
-    "github.com/feranick/libedgetpu and github.com/feranick/TFlite-builds, with 'numpy<2'"
+    "install libedgetpu1-std 16.0tf2.19.1-1 from github.com/feranick/libedgetpu/releases, and "
+    "ai-edge-litert (the litert extra); see Coral in docs/backends.md"
 )
 # edgesdk.testing.models.tflite_custom_operator("edgetpu-custom-op"), compressed.
 _EMPTY_OPERATOR = zlib.decompress(
@@ -93,7 +96,7 @@ class Coral(WorkerBackend):
         built_for = found.versions.get(_BUILT_FOR)
         if _UNUSED in found.versions:
             found = replace(found, warning="tflite-runtime fails here; it needs 'numpy<2'")
-        if not built_for or _same_release(built_for, found.version):
+        if not built_for or _matches(built_for, next(iter(found.versions)), found.version):
             return found
         if built_for != _GOOGLES:  # neighbouring releases often have the same layouts
             return replace(found, warning=f"{self._parts()} may not match: {_PAIR}")
@@ -105,6 +108,12 @@ class Coral(WorkerBackend):
         match, and DeviceUnavailable if *device* does not open. Needs no compiled model.
         """
         self.ask("delegate_empty_operator", self.address(device))
+
+    def is_known_to_match(self) -> bool:
+        """Returns whether the versions of libedgetpu and the interpreter show that they match."""
+        probe = self.probe()
+        built_for, package = probe.versions.get(_BUILT_FOR, ""), next(iter(probe.versions), "")
+        return _matches(built_for, package, probe.version)
 
     def explain(self, error: EdgeError, output: str) -> EdgeError:
         if self._versions and _MISMATCH.search(str(error)):
@@ -122,8 +131,20 @@ class Coral(WorkerBackend):
         return f"{device}?{_options(device)}"
 
 
-def _same_release(one: str, other: str) -> bool:
-    return one.split(".")[:2] == other.split(".")[:2]
+def _matches(built_for: str, package: str, version: str) -> bool:
+    """Returns whether a libedgetpu for the TensorFlow release *built_for* is known to work with
+    *version* of the interpreter *package*."""
+    release = _release(built_for)
+    if not release or not _release(version):
+        return False
+    if package == _LITERT:  # its version numbers are unrelated to TensorFlow's
+        return release >= _LITERT_LAYOUT
+    return release == _release(version)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    """Returns the major and minor number; nothing if *version* is unknown."""
+    return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
 def _options(device: str) -> str:
@@ -184,19 +205,24 @@ def _dpkg(*arguments: str) -> str:
     return done.stdout.strip()
 
 
-def _runtime() -> tuple[litert.Runtime, Any]:
-    """Returns the interpreter's package, and Google's pycoral if it is installed, else None.
+def _preferred_package() -> str:
+    """Returns an installed interpreter that matches libedgetpu, first one of its own release.
 
-    The package of libedgetpu's own release is preferred. If that is unknown, tflite-runtime is,
-    because builds of libedgetpu are published together with one.
+    If none is known to match, it is tflite-runtime: older builds were published together with one.
     """
+    for package in ("tflite-runtime", "tensorflow", _LITERT):
+        if _matches(_built_for(), package, litert.version_of(package)):
+            return package
+    return "tflite-runtime"
+
+
+def _runtime() -> tuple[litert.Runtime, Any]:
+    """Returns the interpreter's package, and Google's pycoral if it is installed, else None."""
     try:
         pycoral = importlib.import_module("pycoral.utils.edgetpu")
     except Exception:  # it is missing, broken, or the unrelated package of that name
         pycoral = None
-    built_for = _built_for()
-    matching = (p for p, _ in litert.PACKAGES if _same_release(built_for, litert.version_of(p)))
-    used = litert.runtime(next(matching, "tflite-runtime"))
+    used = litert.runtime(_preferred_package())
     return used, pycoral if used.package == "tflite-runtime" else None
 
 
@@ -208,7 +234,7 @@ def versions() -> dict[str, str]:
     library = re.sub(r"BuildLabel\(.*?\), ", "", _library_version())
     found = {used.package: used.version, "libedgetpu": library}
     other = litert.version_of("tflite-runtime")
-    if used.package == "ai-edge-litert" and other != "unknown":
+    if used.package != _preferred_package() and other != "unknown":
         found[_UNUSED] = other
     if _built_for():
         found[_BUILT_FOR] = _built_for()
@@ -219,19 +245,27 @@ def versions() -> dict[str, str]:
 
 def listed() -> list[tuple[str, str, str]]:
     """Returns name, kind and description of each Edge TPU that libedgetpu finds."""
+    return [(name, "tpu", f"Edge TPU at {path}") for name, path in _paths().items()]
+
+
+def _paths() -> dict[str, str]:
+    """Returns the path of each Edge TPU by name: in sysfs for USB, and in /dev for PCIe."""
     library = _library()
     library.edgetpu_list_devices.restype = ctypes.POINTER(_Listed)
     count = ctypes.c_size_t()
     found = library.edgetpu_list_devices(ctypes.byref(count))
-    devices = []
+    paths = {}
     numbers = dict.fromkeys(_BUSES, 0)
     for one in found[: count.value] if found else ():
         name = f"{_BUSES[one.type]}:{numbers[one.type]}"
         numbers[one.type] += 1
-        devices.append((name, "tpu", f"Edge TPU at {one.path.decode('utf-8', 'replace')}"))
+        paths[name] = one.path.decode("utf-8", "replace")
     if found:
         library.edgetpu_free_devices(found)
-    return devices
+    return paths
+
+
+_opened: set[str] = set()  # by this process
 
 
 def _delegate(device: str) -> Any:
@@ -240,10 +274,18 @@ def _delegate(device: str) -> Any:
     given = {"device": name}
     given |= {key.capitalize(): value.capitalize() for key, value in parse_qsl(said)}
     used, pycoral = _runtime()
+    # libedgetpu resets a USB device before it claims it (PrepareUsbDevice in usb_driver.cc), which
+    # would break the program that uses it, such as Frigate.
+    if name not in _opened and Path(f"{_paths().get(name, '')}:1.0/driver").exists():
+        message = f"the Edge TPU {name} is in use by another process"
+        raise DeviceUnavailable(message, backend="coral", device=name)
     try:
-        if pycoral:
-            return pycoral.load_edgetpu_delegate(given)
-        return used.module.load_delegate(LIBRARY, given)
+        load = (
+            pycoral.load_edgetpu_delegate
+            if pycoral
+            else partial(used.module.load_delegate, LIBRARY)
+        )
+        delegate = load(given)
     except (ValueError, OSError):  # libedgetpu gives no reason
         raise DeviceUnavailable(
             f"the Edge TPU {name} does not open: another process is using it, this user lacks "
@@ -251,6 +293,8 @@ def _delegate(device: str) -> Any:
             backend="coral",
             device=name,
         ) from None
+    _opened.add(name)
+    return delegate
 
 
 def delegate_empty_operator(device: str) -> None:

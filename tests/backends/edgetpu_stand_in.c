@@ -1,13 +1,15 @@
 /* A mock of libedgetpu.so.1: its C API and the plugin that LiteRT loads, without a device.
  *
  * It follows tflite/edgetpu_c.cc and tflite/edgetpu_delegate_for_custom_op.cc of
- * google-coral/libedgetpu, tag release-grouper. By default it matches any interpreter. With
- * -DMISMATCHED, it is Google's build for TensorFlow 2.5, whose TfLiteRegistration ends after
- * `version`: a newer interpreter reads arbitrary bytes for the later fields.
+ * google-coral/libedgetpu, tag release-grouper. By default it is a build for TensorFlow 2.17 to
+ * 2.19. With -DMISMATCHED, it is Google's build for TensorFlow 2.5, whose TfLiteRegistration ends
+ * after `version`. An interpreter with a longer struct reads arbitrary bytes for the later fields.
+ * It calls the same functions of TfLiteContext as libedgetpu, so that their offsets are tested.
  *
  * Claims the nodes named edgetpu-custom-op, which give 255 - x for each float. EDGETPU_COUNT is the
- * number of sticks (1). The file EDGETPU_FAULT holds what goes wrong now: error, abort, hang, or
- * gone (no stick is listed, none opens). EDGETPU_LOG gets the options of each delegate.
+ * number of sticks (1). The file EDGETPU_FAULT holds what goes wrong now: error, abort, hang, busy
+ * (no stick opens) or gone (nor is one listed). EDGETPU_LOG gets the options of each delegate.
+ * EDGETPU_PATH is the first stick's path in sysfs.
  *
  * The structs mirror tensorflow/lite/core/c/common.h as far as they are used. */
 #include <stdbool.h>
@@ -39,7 +41,8 @@ typedef struct {
     const ints *dims_signature;
 } tensor;
 typedef struct {
-    ints *inputs, *outputs;
+    ints *inputs, *outputs, *intermediates, *temporaries;
+    void *user_data;
 } node;
 typedef struct context context;
 typedef struct {
@@ -51,7 +54,9 @@ typedef struct {
     int32_t builtin_code;
     const char *custom_name;
     int version;
-    void *more[8];
+    void *external, *async_kernel;
+    uint64_t inplace_operator;
+    void *beyond[8];
 } registration;
 typedef struct delegate {
     void *data;
@@ -70,7 +75,27 @@ struct context {
     int (*add)(context *, int, int *);
     int (*get_node)(context *, int, node **, registration **);
     int (*replace)(context *, registration, const ints *, delegate *);
+    int threads;
+    void *(*get_external)(context *, int);
+    void (*set_external)(context *, int, void *);
 };
+typedef struct {
+    delegate *delegate;
+    ints *nodes_to_replace;
+} delegate_parameters;
+
+enum { EDGETPU_CONTEXT = 2 }; /* kTfLiteEdgeTpuContext */
+
+static int refresh(context *c)
+{
+    (void)c;
+    return 0;
+}
+
+static struct {
+    int type;
+    int (*refresh)(context *);
+} tpu = {EDGETPU_CONTEXT, refresh};
 
 static bool fault(const char *kind)
 {
@@ -84,10 +109,22 @@ static bool fault(const char *kind)
     return is;
 }
 
+static void *init(context *c, const char *buffer, size_t length)
+{
+    (void)c, (void)length;
+    const delegate_parameters *parameters = (const void *)buffer;
+    return parameters->nodes_to_replace->size ? &tpu : NULL;
+}
+
 static int prepare(context *c, node *n)
 {
-    (void)c, (void)n;
-    return 0;
+    if (n->user_data != &tpu || c->get_external(c, EDGETPU_CONTEXT) != &tpu) {
+        c->report(c, "Failed to retrieve TPU context.");
+        return 1;
+    }
+    tensor *out = &c->tensors[n->outputs->data[0]];
+    size_t size = sizeof(ints) + (size_t)out->dims->size * sizeof(int);
+    return c->resize(c, out, memcpy(malloc(size), out->dims, size));
 }
 
 static int invoke(context *c, node *n)
@@ -112,6 +149,7 @@ static int invoke(context *c, node *n)
 static int claim(context *c, delegate *d)
 {
     ints *plan;
+    c->set_external(c, EDGETPU_CONTEXT, &tpu);
     if (c->plan(c, &plan))
         return 1;
     ints *mine = malloc(sizeof(ints) + (size_t)plan->size * sizeof(int));
@@ -123,11 +161,17 @@ static int claim(context *c, delegate *d)
             !strcmp(r->custom_name, "edgetpu-custom-op"))
             mine->data[mine->size++] = plan->data[i];
     }
-    registration kernel = {
-        .prepare = prepare, .invoke = invoke, .custom_name = "EdgeTpuStandIn", .version = 1};
+    registration kernel = {.init = init,
+                           .prepare = prepare,
+                           .invoke = invoke,
+                           .custom_name = "EdgeTpuStandIn",
+                           .version = 1};
 #ifdef MISMATCHED
-    memset(kernel.more, 0xab, sizeof kernel.more);
+    size_t size = offsetof(registration, external);
+#else
+    size_t size = offsetof(registration, beyond);
 #endif
+    memset((char *)&kernel + size, 0xab, sizeof kernel - size);
     int result = c->replace(c, kernel, mine, d);
     free(mine);
     return result;
@@ -143,7 +187,7 @@ delegate *tflite_plugin_create_delegate(char **keys, char **values, size_t n,
         fprintf(log, "%s=%s\n", keys[i], values[i]);
     if (log)
         fclose(log);
-    if (fault("gone"))
+    if (fault("gone") || fault("busy"))
         return NULL;
     delegate *made = calloc(1, sizeof *made);
     made->prepare = claim;
@@ -165,6 +209,8 @@ struct device *edgetpu_list_devices(size_t *count)
 {
     static struct device sticks[4] = {
         {1, "/sys/bus/usb/1"}, {1, "/sys/bus/usb/2"}, {0, "/dev/apex_0"}, {0, "/dev/apex_1"}};
+    if (getenv("EDGETPU_PATH"))
+        sticks[0].path = getenv("EDGETPU_PATH");
     const char *said = getenv("EDGETPU_COUNT");
     *count = fault("gone") ? 0 : said ? (size_t)atoi(said) : 1;
     return *count ? sticks : NULL;

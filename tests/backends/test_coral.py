@@ -100,7 +100,7 @@ def test_a_mismatched_library_is_named_with_or_without_a_model(
 ) -> None:
     assert try_devices({"coral": ["usb:0"]}, tmp_path / "cache") == []
     edgetpu.build(tmp_path, mismatched=True)
-    names = r"version mismatch: libedgetpu \(.*\) and ai-edge-litert \d.* same TensorFlow release"
+    names = r"version mismatch: libedgetpu \(.*\) and ai-edge-litert \d.* install libedgetpu1-std"
     with pytest.raises(BackendError, match=names):
         stick.open().warm()
     (trial,) = try_devices({"coral": ["usb:0"]}, tmp_path / "cache")
@@ -108,26 +108,58 @@ def test_a_mismatched_library_is_named_with_or_without_a_model(
     assert re.search(names, trial.detail)
 
 
+def install_as_debian_package(folder, monkeypatch, version):
+    script = f'[ "$1" = --search ] && echo "libedgetpu1-std:arm64: $2" || echo {version}'
+    (folder / "dpkg-query").write_text(f"#!/bin/sh\n{script}\n")
+    (folder / "dpkg-query").chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder), prepend=":")
+
+
 @pytest.mark.parametrize(
     ("package", "available", "built_for"),
-    [("16.0", False, "2.5"), ("16.0tf2.17.1-1", True, "2.17.1")],
+    [("16.0", False, "2.5"), ("16.0tf2.13.1-2", True, "2.13.1")],
 )
 def test_the_debian_package_names_the_release_that_the_library_is_built_for(
-    stick: Stick,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    package: str,
-    available: bool,
-    built_for: str,
-) -> None:
-    script = f'[ "$1" = --search ] && echo "libedgetpu1-std:arm64: $2" || echo {package}'
-    (tmp_path / "dpkg-query").write_text(f"#!/bin/sh\n{script}\n")
-    (tmp_path / "dpkg-query").chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    stick, tmp_path, monkeypatch, package, available, built_for
+):
+    install_as_debian_package(tmp_path, monkeypatch, package)
     probe = stick.backend.probe()
     assert probe.available == available
-    said = probe.warning if available else probe.detail
-    assert f"libedgetpu (built for TensorFlow {built_for}) and ai-edge-litert" in said
+    message = probe.warning if available else probe.detail
+    assert f"libedgetpu (built for TensorFlow {built_for}) and ai-edge-litert" in message
+
+
+@pytest.mark.parametrize("package", ["16.0tf2.17.1-1", "16.0tf2.19.1-1"])
+def test_a_recent_library_runs_under_litert_without_a_warning(
+    stick, tmp_path, monkeypatch, package
+):
+    install_as_debian_package(tmp_path, monkeypatch, package)
+    # PyPI's last tflite-runtime, which is left over from an earlier installation.
+    (tmp_path / "tflite_runtime-2.14.0.dist-info").mkdir()
+    (tmp_path / "tflite_runtime-2.14.0.dist-info/METADATA").write_text("Version: 2.14.0\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    probe = stick.backend.probe()
+    assert (probe.available, probe.warning) == (True, "")
+    assert next(iter(probe.versions)) == "ai-edge-litert"
+    session = stick.open()
+    (inputs,) = samples(session.describe().inputs, 1)
+    assert (session.infer(inputs)["scores"] == 255 - inputs["image"]).all()
+    session.unload()
+
+
+def test_a_stick_that_another_process_has_claimed_is_not_reset(stick, tmp_path, monkeypatch):
+    monkeypatch.setenv("EDGETPU_PATH", str(tmp_path / "2-1"))
+    first = stick.open("usb:0")
+    (tmp_path / "2-1:1.0/driver").mkdir(parents=True)
+    stick.open("usb:0").unload()  # the claim is this worker's own
+    first.unload()
+    with pytest.raises(DeviceUnavailable, match="in use by another process"):
+        stick.open("usb:0")
+    assert stick.options() == ["device=usb:0"] * 2
+
+
+def test_the_version_of_litert_is_not_taken_for_a_tensorflow_release():
+    assert not coral._matches("2.5", "ai-edge-litert", "2.5.0")
 
 
 def test_the_embedded_model_is_the_generated_one() -> None:
