@@ -316,12 +316,18 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     discovery: Flag = True
 
 
+FRIGATE_USER = 1000
+MAX_USER_ID = 2**32 - 2
+
+
 class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The detector pool: detection for NVRs and other programs.
 
     Attributes:
         frigate: ZeroMQ endpoints for Frigate, such as ``["tcp://127.0.0.1:5555"]`` or
             ``["ipc:///folder/file"]``.
+        frigate_users: The user ids that may connect to an ``ipc://`` socket, besides root and the
+            owner of its folder. From version 0.19, Frigate runs as 1000 or its ``PUID``.
         http: ``HOST:PORT`` for CodeProject.AI clients. This protocol has no authentication.
         model: The model for HTTP clients that name none.
         mqtt: The MQTT broker of Home Assistant, ``"mqtt://HOST[:PORT]"``.
@@ -342,6 +348,10 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
     authority: Folder | None = None
     tiles: Flag = False
     answer_limit: Duration | None = None
+    frigate_users: Annotated[
+        tuple[Annotated[int, Meta(ge=0, le=MAX_USER_ID, description="a numeric user id")], ...],
+        Meta(max_length=16, description="a list of user ids, such as [1000]"),
+    ] = (FRIGATE_USER,)
 
 
 class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):

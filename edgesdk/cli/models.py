@@ -346,9 +346,7 @@ def verify(
 
 @app.command()
 def variant(
-    model: Annotated[
-        str, typer.Argument(help="File name of a model that Frigate uploaded, or its name in top.")
-    ],
+    model: Annotated[str, typer.Argument(help="File name of Frigate's model, or its name in top.")],
     file: Annotated[Path | None, typer.Argument(help="The same model in another format.")] = None,
     clear: Annotated[bool, typer.Option("--clear", help="Remove the added variants.")] = False,
     as_json: Json = False,
@@ -357,12 +355,13 @@ def variant(
     """Add a file for another kind of device to Frigate's model.
 
     Run this on the NVR host. The file is verified against the upload, and then distributed.
+    After serve --frigate-config, it can also be added before Frigate's first upload.
 
     \b
     Example:
       edgesdk models variant edgetpu_model.tflite cpu_model.tflite
     """
-    from edgesdk.integrations.frigate_variants import add_variant, remove_variants
+    from edgesdk.integrations import frigate_variants
     from edgesdk.integrations.pool_setup import pool_registry
 
     registry = pool_registry() if cache is None else ModelRegistry(cache)
@@ -370,10 +369,17 @@ def variant(
         raise UsageError("give either the variant's file or --clear")
     document = {"schema": 1, "command": "models variant"}
     if file is None:
-        count = remove_variants(registry, model)
+        count = frigate_variants.remove_variants(registry, model)
         answer({**document, "removed": count}, as_json, f"variants removed: {count}")
         return
-    card, results, compared = add_variant(registry, model, file)
+    if frigate_variants.is_awaited(registry, model):
+        for result in frigate_variants.add_waiting_variant(registry, model, file):
+            if not as_json:
+                _tell_verdict(result)
+        text = f"added {file.name}; the pool uses it as soon as Frigate uploads {model}"
+        answer({**document, "name": model, "compared": False}, as_json, text)
+        return
+    card, results, compared = frigate_variants.add_variant(registry, model, file)
     for result in () if as_json else results:
         _tell_verdict(result)
     text = f"added {file.name}; the model is now {card.name}"

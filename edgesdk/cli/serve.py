@@ -11,11 +11,13 @@ import typer
 from edgesdk import deprecated
 from edgesdk.cli.agent import run_agent
 from edgesdk.cli.options import duration_option
+from edgesdk.config import FRIGATE_USER, MAX_USER_ID, load_config
 from edgesdk.errors import UsageError
 from edgesdk.host.service import REMOVE_SERVICE, check_installable, install_service
 from edgesdk.integrations.pool_setup import (
     FRIGATE_ENDPOINT,
     HTTP_ADDRESS,
+    add_frigate_variants,
     ask_for_token,
     check_format,
     check_port,
@@ -28,6 +30,7 @@ from edgesdk.integrations.pool_setup import (
     served_to_frigate,
     set_up_member,
     set_up_server,
+    switch_verdict,
 )
 
 __all__ = ["invite", "join", "page_address", "serve"]
@@ -96,8 +99,8 @@ def serve_command(
         typer.Option(
             "--frigate-config",
             metavar="FILE",
-            help="Read Frigate's config.yml, and print the settings that keep its model and "
-            "accelerator in use. The file is not changed.",
+            help="Read Frigate's config.yml, print the settings that keep its model and "
+            "accelerator in use, and test whether this machine is ready. The file is not changed.",
         ),
     ] = None,
     print_only: Annotated[
@@ -124,6 +127,26 @@ def serve_command(
             "as a device: tcp://HOST:PORT. Repeatable.",
         ),
     ] = None,
+    frigate_variant: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--frigate-variant",
+            metavar="FILE",
+            help="With --frigate-config: the same model for other devices, such as the CPU file of "
+            "a Coral's model. Repeatable.",
+        ),
+    ] = None,
+    frigate_user: Annotated[
+        int | None,
+        typer.Option(
+            "--frigate-user",
+            metavar="UID",
+            min=0,
+            max=MAX_USER_ID,
+            help="The user who may connect to the Unix socket: Frigate's PUID. Default: the owner "
+            f"of --frigate-config, or {FRIGATE_USER}.",
+        ),
+    ] = None,
 ) -> None:
     """Run a detector pool for Frigate, Blue Iris, Agent DVR and other NVRs.
 
@@ -136,25 +159,40 @@ def serve_command(
       edgesdk serve --frigate-config /srv/frigate/config/config.yml
       edgesdk serve --install --mqtt mqtt://192.168.1.5
     """
-    from edgesdk.config import load_config
     from edgesdk.integrations.pool_greeting import frigate_instructions, http_instructions
 
     folder = pool_folder()
     check_format(folder)
     model = None if model is None else checked_detector(model)
     servers = checked_servers(detector_server or ())
-    if print_only and frigate_config is None:
-        raise UsageError("--print-only needs --frigate-config FILE")
+    if (print_only or frigate_variant) and frigate_config is None:
+        option = "--print-only" if print_only else "--frigate-variant"
+        raise UsageError(f"{option} needs --frigate-config FILE")
     if install:
         check_installable()
     if not print_only:
         check_port(restarts=install)
     settings = None if frigate_config is None else converted_settings(frigate_config)
+    if frigate_config and settings and frigate_variant:
+        add_frigate_variants(settings, frigate_variant)
+        settings = converted_settings(frigate_config)  # without the advice to add them
+
+    def verdict(limit_ms: int | None) -> str:
+        return (
+            switch_verdict(frigate_config, settings, limit_ms)
+            if frigate_config and settings
+            else ""
+        )
+
     if print_only:
         endpoints, limit_ms = served_to_frigate()
-        print(frigate_instructions(frigate or endpoints, settings, answer_limit or limit_ms))
+        limit_ms = answer_limit or limit_ms
+        print(frigate_instructions(frigate or endpoints, settings, limit_ms), end="\n\n")
+        print(verdict(limit_ms))
         return
+    users = [] if frigate_user is None else [frigate_user]
     if settings is not None:
+        users = users or settings.users
         servers += settings.servers
         answer_limit = answer_limit or settings.answer_limit_ms
     set_up_server(
@@ -166,6 +204,7 @@ def serve_command(
         tiles=tiles,
         answer_limit_ms=answer_limit,
         detector_servers=servers,
+        frigate_users=() if users == [FRIGATE_USER] else users,
     )
     config = load_config(folder / "node.toml")  # user settings override the generated ones
     served = config.serve
@@ -177,16 +216,24 @@ def serve_command(
         ("tiles", "serve", "tiles", tiles and not served.tiles),
         ("answer-limit", "serve", "answer_limit", answer_limit and limit_ms != answer_limit),
         ("detector-server", "node", "devices", lost),
+        (
+            "frigate-user",
+            "serve",
+            "frigate_users",
+            frigate_user not in (None, *served.frigate_users),
+        ),
     ):
         if is_ignored:
             where = f"[{table}] of {folder / 'node.toml'}"
             print(f"warning: --{option} is ignored because {where} sets {key}", file=sys.stderr)
     _warn_of_unusable_accelerators()
+    readiness = verdict(limit_ms)  # before the node opens the devices
 
     def greet() -> None:
         """Without notes for Frigate, the text must fit a 24-line terminal."""
         parts = [
             frigate_instructions(served.frigate, settings, limit_ms),
+            readiness,
             http_instructions(served.http or http),
             "\n".join(join_instructions(folder / "authority")),
             f"Status: edgesdk top, or http://{page_address()}",

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import heapq
 import logging
-import os
 import select
 import socket
 import struct
@@ -42,6 +41,7 @@ from edgesdk.integrations.frigate_protocol import (
     scale_of,
 )
 from edgesdk.integrations.frigate_protocol import rows_of as rows_of
+from edgesdk.integrations.frigate_socket import restrict_socket, socket_file
 
 if TYPE_CHECKING:
     from edgesdk.integrations.detection import Answer, DetectionService
@@ -84,6 +84,7 @@ class FrigateServer:
     answer_s: seconds after a request at which an empty response is sent. It must be less than the
     client's ``request_timeout_ms``.
     record: the file that remembers the detectors across restarts; by default in the cache.
+    users: the ids of further users who may connect to an ``ipc://`` socket.
     """
 
     def __init__(
@@ -94,8 +95,9 @@ class FrigateServer:
         *,
         answer_s: float = ANSWER_S,
         record: Path | None = None,
+        users: Sequence[int] = (),
     ) -> None:
-        self._service = service
+        self._service, self._users = service, users
         record = record or models.registry.cache / "frigate-detectors.json"
         self._bindings = ModelBindings(service, models, record)
         self._endpoints = list(endpoints)
@@ -131,10 +133,10 @@ class FrigateServer:
             events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
             self._monitors.append(router.get_monitor_socket(events, f"inproc://{uuid4()}"))
             try:
-                file = _socket_file(endpoint)
+                file = socket_file(endpoint)
                 router.bind(endpoint)
                 if file is not None:
-                    _give_to_owner(file)
+                    restrict_socket(file, self._users)
             except (zmq.ZMQError, OSError) as error:
                 self._close_sockets()
                 raise UsageError(
@@ -417,32 +419,6 @@ class FrigateServer:
                 self._told.clear()
             self._told[cause] = now
             log.warning("%s", words)
-
-
-def _socket_file(endpoint: str) -> Path | None:
-    """Returns the path of an ``ipc://`` endpoint and creates its directory; None for other
-    endpoints.
-
-    ZeroMQ silently replaces an existing socket file, so this first checks for a listener.
-    """
-    if not endpoint.startswith("ipc://"):
-        return None
-    path = Path(endpoint.removeprefix("ipc://"))
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with socket.socket(socket.AF_UNIX) as probe:
-        if path.exists() and probe.connect_ex(os.fspath(path)) == 0:
-            raise OSError(98, "another program is listening there")
-    return path
-
-
-def _give_to_owner(file: Path) -> None:
-    """Restricts the socket to the owner of its directory, because the NVR may run as another
-    user.
-    """
-    file.chmod(0o600)
-    folder = file.parent.stat()
-    if os.geteuid() == 0 and folder.st_uid != 0:
-        os.chown(file, folder.st_uid, folder.st_gid)
 
 
 def _handshake_reply(field: str, loaded: bool) -> bytes:

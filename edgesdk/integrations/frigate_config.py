@@ -1,4 +1,4 @@
-"""Reads the detectors and models from Frigate's ``config.yml``.
+"""Reads the detectors, models and tracked classes from Frigate's ``config.yml``.
 
 The file holds passwords. Only the known keys of these sections are read, and no error quotes it.
 """
@@ -20,6 +20,7 @@ from edgesdk.errors import UsageError
 
 _MAX_BYTES = 4 << 20
 _MAX_KEYS = 20_000  # of one mapping: nested merge keys multiply them
+_MAX_TRACKED = 1000  # cameras, and classes of each: aliases multiply them
 _ZMQ_DETECTOR = (0, 17)  # the release that added it
 _MODELS_FORM = (0, 19)  # the release that moved the detectors into models:
 _SECTIONS = ("detectors", "model", "models", "version")
@@ -55,6 +56,7 @@ class DetectorEntry(msgspec.Struct, kw_only=True):
     """One of Frigate's detectors. *endpoint* and the timeout apply to the type ``zmq``."""
 
     type: _Word = "cpu"
+    device: Any = None  # only compared
     model_path: _Text | None = None
     endpoint: _Text | None = None
     request_timeout_ms: Annotated[int, Meta(ge=1, le=600_000)] | None = None
@@ -73,12 +75,16 @@ class FrigateConfig:
     folder: the file's directory, which is ``/config`` in Frigate's container.
     lists_models: whether this Frigate takes ``models:`` instead of ``detectors:`` and ``model:``.
     predates_zmq: whether the file's ``version`` is of a Frigate without the ``zmq`` detector.
+    tracked: the classes in ``objects.track``, of all cameras.
+    owner: the id of the user who owns the file, or else its directory; 0 if root owns both.
     """
 
     folder: Path
     models: list[tuple[ModelSection, list[DetectorEntry]]]
     lists_models: bool = False
     predates_zmq: bool = False
+    tracked: tuple[str, ...] = ()
+    owner: int = 0
 
     def on_host(self, path: str) -> Path | None:
         """Returns the file of this machine that Frigate knows as *path*, if it can be found."""
@@ -100,6 +106,13 @@ class _Loader(yaml.SafeLoader):
         if len(node.value) > _MAX_KEYS:
             raise yaml.MarkedYAMLError(problem_mark=node.start_mark)
 
+    def children(self, node: yaml.Node | None) -> dict[str, yaml.Node]:
+        """Returns the values of a mapping by key; nothing for another node."""
+        if not isinstance(node, yaml.MappingNode):
+            return {}
+        self.flatten_mapping(node)
+        return {key.value: value for key, value in node.value if isinstance(key, yaml.ScalarNode)}
+
     def construct_bool(self, node: yaml.ScalarNode) -> bool | str:
         """Leaves yes, no, on and off as strings."""
         text: str = node.value
@@ -117,6 +130,7 @@ def read_frigate_config(path: Path) -> FrigateConfig:
             path = next((file for file in found if file.exists()), path / "config.yml")
         with path.open("rb") as file:
             raw = file.read(_MAX_BYTES + 1)
+        owner = path.stat().st_uid or path.absolute().parent.stat().st_uid
     except OSError as error:
         raise UsageError(f"cannot read Frigate's configuration {path}: {error.strerror}") from None
     if len(raw) > _MAX_BYTES:
@@ -127,10 +141,10 @@ def read_frigate_config(path: Path) -> FrigateConfig:
     except msgspec.ValidationError as error:
         key = str(error).rpartition(" `$.")[2].rstrip("`").replace("[...]", ".*")
         raise UsageError(f"{path}: {key} has a value that Frigate does not accept") from None
-    folder = path.absolute().parent
+    folder, tracked = path.absolute().parent, document["tracked"]
     if sections.models:
         listed = [(one, list(map(_detector_of, one.devices or ["cpu"]))) for one in sections.models]
-        return FrigateConfig(folder, listed, lists_models=True)
+        return FrigateConfig(folder, listed, lists_models=True, tracked=tracked, owner=owner)
     detectors = [one or DetectorEntry() for one in (sections.detectors or {"": None}).values()]
     version = document.get("version")
     numbers = re.findall(r"\d{1,4}", str(version)) if isinstance(version, str | float) else []
@@ -140,24 +154,25 @@ def read_frigate_config(path: Path) -> FrigateConfig:
         [(sections.model or ModelSection(), detectors)],
         lists_models=release >= _MODELS_FORM,
         predates_zmq=() < release < _ZMQ_DETECTOR,
+        tracked=tracked,
+        owner=owner,
     )
 
 
 def _parse(path: Path, raw: bytes) -> dict[str, Any]:
-    """Returns the top-level sections that concern detection. The others are never constructed."""
+    """Returns the top-level sections that concern detection, and the classes as ``tracked``. The
+    other sections are never constructed."""
     is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         loader = _Loader(raw.decode("utf-16" if is_wide else "utf-8-sig", errors="replace"))
         root = loader.get_single_node()
-        nodes: dict[str, yaml.Node] = {}
-        if isinstance(root, yaml.MappingNode):
-            loader.flatten_mapping(root)
-            nodes = {k.value: v for k, v in root.value if isinstance(k, yaml.ScalarNode)}
+        nodes = loader.children(root)
         if not nodes.keys() & {"detectors", "model", "models", *_OTHER_SECTIONS}:
             raise UsageError(
                 f"{path} is not a Frigate configuration: it has no cameras:, mqtt: or detectors:"
             )
-        return {key: loader.construct_document(nodes[key]) for key in _SECTIONS if key in nodes}
+        sections = {key: loader.construct_document(nodes[key]) for key in _SECTIONS if key in nodes}
+        return sections | {"tracked": _tracked(loader, root)}
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}, column {mark.column + 1}" if mark else ""
@@ -166,8 +181,19 @@ def _parse(path: Path, raw: bytes) -> dict[str, Any]:
         ) from None
 
 
+def _tracked(loader: _Loader, root: yaml.Node | None) -> tuple[str, ...]:
+    cameras = list(loader.children(loader.children(root).get("cameras")).values())
+    classes: dict[str, None] = {}
+    for section in (root, *cameras[:_MAX_TRACKED]):
+        track = loader.children(loader.children(section).get("objects")).get("track")
+        for item in track.value[:_MAX_TRACKED] if isinstance(track, yaml.SequenceNode) else ():
+            if isinstance(item, yaml.ScalarNode) and re.fullmatch(r"[\w .'-]{1,64}", item.value):
+                classes[item.value] = None
+    return tuple(classes) or ("person",)  # Frigate's default
+
+
 def _detector_of(device: str) -> DetectorEntry:
     """Parses an entry of ``devices:``, such as ``edgetpu:usb`` or ``zmq:tcp://mac:5555``."""
     kind, _, address = device.partition(":")
     known = kind if re.fullmatch(r"\w{1,64}", kind) else "unknown"
-    return DetectorEntry(type=known, endpoint=address if kind == "zmq" else None)
+    return DetectorEntry(type=known, device=address, endpoint=address if kind == "zmq" else None)

@@ -1,7 +1,8 @@
 """Stores the models that Frigate uploads, their further variants, and their cards.
 
 Each upload has a folder in ``<cache>/frigate``, named by its SHA-256. It holds the file, the
-variants that the administrator added, the tensor shapes of each, and the generated cards.
+variants that the administrator added, the tensor shapes of each, and the generated cards. Variants
+that were added before their upload wait in ``<cache>/frigate/waiting``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from edgesdk.errors import ModelInvalid, ModelNotFound
 from edgesdk.files import write_atomically
 from edgesdk.integrations.frigate_cards import MODEL_TYPES as MODEL_TYPES
 from edgesdk.integrations.frigate_cards import InputForm as InputForm
-from edgesdk.integrations.frigate_cards import VariantFile, card_document, likely_form
+from edgesdk.integrations.frigate_cards import VariantFile, card_document, input_size, likely_form
 from edgesdk.models.download import storage_error
 from edgesdk.models.file_format import BACKENDS, Signature, format_of, read_signature
 
@@ -122,7 +123,34 @@ class FrigateModels:
             self._delete(target.parent)
             why = str(error).replace(str(target), name)
             raise ModelInvalid(f"Frigate's model {name} is damaged: {why}") from None
+        self._adopt_waiting(name, target)
         return next((one for one in self._received.values() if _same(one, received)), received)
+
+    def waiting_folder(self, name: str) -> Path:
+        """Returns the folder of the variants for the next upload of *name*."""
+        return self._folder / "waiting" / hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
+
+    def variants_for(self, name: str) -> list[Path]:
+        """Returns the variants of the latest upload of *name*, and those for its next one."""
+        added = self.variant_paths(self._received[name]) if name in self._received else []
+        return [*added, *_variants_in(self.waiting_folder(name))]
+
+    def _adopt_waiting(self, name: str, upload: Path) -> None:
+        """Moves the variants that wait for *name* into the folder of the file *upload*."""
+        size = input_size(self.signature(upload))
+        for path in _variants_in(self.waiting_folder(name)):
+            try:
+                if size and input_size(read_signature(path)) not in (None, size):
+                    raise ModelInvalid("it has another input size")
+                for part in (path.with_suffix(".bin"), path):  # the weights first
+                    if part.exists():
+                        part.replace(upload.with_name(part.name))
+            except (ModelInvalid, OSError) as error:  # noqa: PERF203
+                log.warning("the variant %s was not added to %s: %s", path, name, error)
+
+    def configured_form(self, name: str) -> InputForm | None:
+        """Returns what :meth:`add_form` recorded for *name*."""
+        return (read_json(self._forms, dict[str, InputForm]) or {}).get(name)
 
     def keep(self, name: str, received: ReceivedModel) -> None:
         """Records the result of :meth:`store` as the latest upload of *name*. Raises ModelError."""

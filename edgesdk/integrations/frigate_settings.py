@@ -21,6 +21,7 @@ import msgspec
 import yaml
 from msgspec.structs import replace
 
+from edgesdk.config import FRIGATE_USER
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.frigate_bindings import REGISTRY_SUFFIX
 from edgesdk.integrations.frigate_cards import DEFAULT_SIDE, MODEL_TYPES, InputForm
@@ -40,7 +41,7 @@ DEFAULT_TIMEOUT_MS = 200
 MARGIN_MS = 15
 """Between the answer limit and Frigate's ``request_timeout_ms``."""
 CPU_MODEL = "/cpu_model.tflite"
-_CORAL_MODEL = "/edgetpu_model.tflite"
+CORAL_MODEL = "/edgetpu_model.tflite"
 _OPENVINO_MODEL = ModelSection(
     path="/openvino-model/ssdlite_mobilenet_v2.xml",
     width=300,
@@ -79,11 +80,13 @@ class FrigateSettings:
     """Holds Frigate's new settings, and what follows from them for the pool.
 
     Attributes:
-        models: Each model, with the number of detectors that it had.
+        models: Each model, with the number of detectors to list for it.
         lists_models: See :class:`FrigateConfig`.
         timeout_ms: Frigate's ``request_timeout_ms``.
         servers: The ZeroMQ detector servers on other machines that Frigate used so far.
         notes: What the administrator must know or do.
+        obstacles: Why Frigate must not be switched yet, each with its remedy.
+        users: The ids of the users as whom Frigate may connect to a Unix socket.
     """
 
     models: list[tuple[ModelSection, int]] = field(default_factory=list)
@@ -91,6 +94,8 @@ class FrigateSettings:
     timeout_ms: int = DEFAULT_TIMEOUT_MS
     servers: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)
+    users: list[int] = field(default_factory=lambda: [FRIGATE_USER])
 
     @property
     def answer_limit_ms(self) -> int | None:
@@ -112,8 +117,8 @@ class FrigateSettings:
     def to_yaml(self, endpoints: Sequence[str]) -> str:
         """Returns the sections for Frigate's file, with detectors that use *endpoints* in turn."""
         lines = ["models:" if self.lists_models else "detectors:"]
-        for model, before in self.models:
-            count = max(2, len(endpoints), before)
+        for model, detectors in self.models:
+            count = max(2, len(endpoints), detectors)
             used = [endpoints[number % len(endpoints)] for number in range(count)]
             if self.lists_models:
                 first, *rest = _lines(replace(model, devices=[f"zmq:{one}" for one in used]))
@@ -141,16 +146,22 @@ def settings_for(config: FrigateConfig, registry: ModelRegistry) -> FrigateSetti
     be written.
     """
     settings = FrigateSettings(lists_models=config.lists_models)
+    if config.owner not in (0, FRIGATE_USER):
+        # From 0.19, Frigate gives /config to its user. An earlier one still has that upgrade ahead.
+        settings.users = [config.owner] if config.lists_models else [config.owner, FRIGATE_USER]
     if config.predates_zmq:
-        settings.notes.append(
+        settings.obstacles.append(
             "This file was written for a Frigate that has no zmq detector. First upgrade Frigate "
             "to 0.17 or later and start it once, then run this command again."
         )
-    converter = _Converter(config, registry, settings.notes)
+    converter = _Converter(config, registry, settings)
     for model, detectors in config.models:
         new = converter.convert(replace(model, devices=None), detectors)
-        settings.models.append((new, len(detectors)))
-        _record_form(new, registry)
+        settings.models.append((new, _detector_count(detectors)))
+        # The pool then loads the model before its first request, even if the file hides its size.
+        if form := configured_form(new):
+            with suppress(EdgeError):  # the first request reveals it too
+                FrigateModels(registry).add_form(upload_name(new), form)
     remote = [one for _, detectors in config.models for one in detectors if one.type == "zmq"]
     if remote and not config.lists_models:
         timeouts = [one.request_timeout_ms or DEFAULT_TIMEOUT_MS for one in remote]
@@ -165,11 +176,28 @@ def settings_for(config: FrigateConfig, registry: ModelRegistry) -> FrigateSetti
     return settings
 
 
-class _Converter:
-    """Finds the ``model:`` section for each model of *config*, and adds advice to *notes*."""
+def _detector_count(detectors: Sequence[DetectorEntry]) -> int:
+    """Returns one detector per device plus one, so that no device idles between requests."""
+    devices: set[object] = set()
+    for number, detector in enumerate(detectors):
+        if detector.type in _ACCELERATORS:  # each has a device of its own, even if none is named
+            devices.add(number)
+        elif detector.type != "zmq":
+            device = detector.device if isinstance(detector.device, str | int) else None
+            devices.add((detector.type, device))
+        elif _is_remote(detector.endpoint or ""):
+            devices.add(detector.endpoint)
+    return max(len(detectors), len(devices) + 1)
 
-    def __init__(self, config: FrigateConfig, registry: ModelRegistry, notes: list[str]) -> None:
-        self._config, self._registry, self._note = config, registry, notes.append
+
+class _Converter:
+    """Finds the ``model:`` section for each model of *config*, and adds advice to *settings*."""
+
+    def __init__(
+        self, config: FrigateConfig, registry: ModelRegistry, settings: FrigateSettings
+    ) -> None:
+        self._config, self._registry = config, registry
+        self._note, self._obstacle = settings.notes.append, settings.obstacles.append
 
     def convert(self, model: ModelSection, detectors: Sequence[DetectorEntry]) -> ModelSection:
         # An accelerator's file is the one to upload; the others become its variants.
@@ -184,12 +212,9 @@ class _Converter:
         if new.input_tensor in ("hwnc", "hwcn"):
             new = replace(new, input_tensor="nhwc")  # the pool transposes it as the file requires
         if kind in _ACCELERATORS:
-            self._note(
-                f"The pool takes over the {_ACCELERATORS[kind]} when Frigate restarts. Its runtime "
-                "must be installed outside Frigate's container: check with edgesdk doctor."
-            )
+            self._note(f"The pool takes over the {_ACCELERATORS[kind]} when Frigate restarts.")
         twins = [one.model_path for one in usable[1:] if one.model_path not in (None, new.path)]
-        if new.path == _CORAL_MODEL and CPU_MODEL not in twins:
+        if new.path == CORAL_MODEL and CPU_MODEL not in twins:
             twins.append(CPU_MODEL)
         for twin in dict.fromkeys(twins):
             self._offer_variant(new.path or "", twin or "")
@@ -206,7 +231,7 @@ class _Converter:
             given = msgspec.to_builtins(replace(model, path=None))
             model = replace(_OPENVINO_MODEL, **given)
         if not model.path:
-            return replace(model, path=_CORAL_MODEL if kind == "edgetpu" else CPU_MODEL)
+            return replace(model, path=CORAL_MODEL if kind == "edgetpu" else CPU_MODEL)
         return self._openvino(model, model.path) if model.path.lower().endswith(".xml") else model
 
     def _plus(self, model: ModelSection, kind: str) -> ModelSection:
@@ -297,20 +322,26 @@ class _Converter:
 
     def _substitute(self, model: ModelSection) -> ModelSection:
         """Returns the section of a COCO detector that the pool provides, or else of Frigate's."""
-        if model.labelmap or model.labelmap_path not in (None, _OPENVINO_MODEL.labelmap_path):
-            self._note("Your label map was left out: the new model has the COCO classes.")
+        if _has_custom_labels(model):
+            self._note("Your label map was left out: the new model has other classes.")
+        coco = self._registry.resolve("yolox-nano")
         try:
-            card = self._registry.obtain(_COCO_DETECTOR).card
+            obtained = self._registry.obtain(_COCO_DETECTOR)
         except EdgeError:
             self._note(
                 "No catalogue model could be downloaded, so the settings use Frigate's CPU model. "
                 "For a GPU or NPU, run edgesdk models pull yolox-nano, then this command again."
             )
-            return ModelSection(scene=model.scene, path=CPU_MODEL)
+            self._check_classes(model, "Frigate's CPU model", coco.classes)
+            return ModelSection(scene=model.scene, path=CPU_MODEL, labelmap=self._vehicles(truck=7))
+        card = obtained.card
+        if obtained.fallback:
+            self._note(obtained.fallback)
+        self._check_classes(model, card.name, card.classes)
         self._note(f"The settings use the pool's model {card.name}; Frigate needs no file for it.")
         width, height = card.input_size
         is_bgr = card.inputs_of(card.variants[0])[0].colour.startswith("BGR")
-        is_coco = card.labels == self._registry.resolve("yolox-nano").labels
+        is_coco = card.labels == coco.labels
         return ModelSection(
             scene=model.scene,
             path=f"/{card.name}{REGISTRY_SUFFIX}",
@@ -319,8 +350,26 @@ class _Converter:
             height=height,
             input_pixel_format="bgr" if is_bgr else "rgb",
             labelmap_path=_COCO_80 if is_coco else None,
-            labelmap=None if is_coco else dict(card.labels),
+            labelmap=self._vehicles(bus=5, truck=7) if is_coco else dict(card.labels),
         )
+
+    def _vehicles(self, **ids: int) -> dict[int, str] | None:
+        """Returns a label map for those of the classes that are tracked: Frigate's label files
+        rename them to car."""
+        return {id_: name for name, id_ in ids.items() if name in self._config.tracked} or None
+
+    def _check_classes(self, model: ModelSection, substitute: str, classes: Sequence[str]) -> None:
+        """Reports the tracked classes that the substitute for *model* lacks."""
+        missing = [name for name in self._config.tracked if name not in classes]
+        if not missing:
+            return
+        text = f"Frigate tracks {', '.join(missing)}, which {substitute} does not detect"
+        coco = self._registry.resolve("yolox-nano").classes
+        is_custom = _has_custom_labels(model) or (model.path or "").startswith("plus://")
+        if is_custom or any(name in coco for name in missing):
+            self._obstacle(f"{text}; use a model that does, or remove them from objects.track")
+        else:  # the previous model had the COCO classes too
+            self._note(f"{text}.")
 
     def _offer_variant(self, uploaded: str, twin: str) -> None:
         name = PurePosixPath(twin).name
@@ -329,18 +378,29 @@ class _Converter:
         file = self._config.on_host(twin)
         copy = "" if file else shlex.join(["docker", "cp", f"frigate:{twin}", "."]) + " && "
         add = ["edgesdk", "models", "variant", PurePosixPath(uploaded).name, str(file or name)]
-        self._note(
-            f"If {name} is the same model, other devices can run it. After Frigate has restarted: "
-            f"{copy}{shlex.join(add)}"
-        )
+        if not FrigateModels(self._registry).variants_for(add[3]):
+            self._note(
+                f"If {name} is the same model, other devices can run it. Add it now: "
+                f"{copy}{shlex.join(add)}"
+            )
 
 
-def _record_form(model: ModelSection, registry: ModelRegistry) -> None:
-    """Lets the pool load *model* before its first request, even if the file hides its size."""
+def _has_custom_labels(model: ModelSection) -> bool:
+    standard = (None, _OPENVINO_MODEL.labelmap_path, _COCO_80)
+    return bool(model.labelmap) or model.labelmap_path not in standard
+
+
+def upload_name(model: ModelSection) -> str:
+    """Returns the name under which Frigate uploads *model*."""
+    return PurePosixPath(model.path or "").name
+
+
+def configured_form(model: ModelSection) -> InputForm | None:
+    """Returns the format of Frigate's requests for *model*; None if its section does not tell."""
     path, kind = model.path or "", (model.model_type or "ssd").replace("-", "")
     if kind not in MODEL_TYPES or path.startswith("plus://") or path.endswith(REGISTRY_SUFFIX):
-        return
-    form = InputForm(
+        return None
+    return InputForm(
         kind,
         model.height or DEFAULT_SIDE,
         model.width or DEFAULT_SIDE,
@@ -348,8 +408,6 @@ def _record_form(model: ModelSection, registry: ModelRegistry) -> None:
         "uint8" if model.input_dtype in (None, "int") else "float32",
         255 if model.input_dtype == "float" else 1,
     )
-    with suppress(EdgeError):  # the first request reveals it too
-        FrigateModels(registry).add_form(PurePosixPath(path).name, form)
 
 
 def _lines(model: ModelSection) -> list[str]:

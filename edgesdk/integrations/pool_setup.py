@@ -51,6 +51,7 @@ def set_up_server(
     tiles: bool = False,
     answer_limit_ms: int | None = None,
     detector_servers: Sequence[str] = (),
+    frigate_users: Sequence[int] = (),
 ) -> None:
     """Creates the pool's CA, unless it exists, and writes ``node.toml`` in :func:`pool_folder`.
 
@@ -91,7 +92,8 @@ def set_up_server(
         | ({"mqtt_ca": str(mqtt_ca.absolute())} if mqtt_ca else {})
         | ({"model": model} if model else {})
         | ({"tiles": True} if tiles else {})
-        | ({"answer_limit": f"{answer_limit_ms}ms"} if answer_limit_ms else {}),
+        | ({"answer_limit": f"{answer_limit_ms}ms"} if answer_limit_ms else {})
+        | ({"frigate_users": list(frigate_users)} if frigate_users else {}),
     )
 
 
@@ -194,6 +196,38 @@ def converted_settings(file: Path) -> FrigateSettings:
     from edgesdk.integrations.frigate_settings import settings_for
 
     return settings_for(read_frigate_config(file), pool_registry())
+
+
+def add_frigate_variants(settings: FrigateSettings, files: Sequence[Path]) -> None:
+    """Adds *files* as variants of the model of *settings*. Raises EdgeError."""
+    from edgesdk.integrations.frigate_settings import upload_name
+    from edgesdk.integrations.frigate_variants import add_variant, add_waiting_variant, is_awaited
+
+    names = list(dict.fromkeys(upload_name(model) for model, _ in settings.models))
+    if len(names) > 1:
+        raise UsageError(
+            f"--frigate-variant: Frigate has several models ({', '.join(names)}); name one with: "
+            "edgesdk models variant MODEL FILE"
+        )
+    registry = pool_registry()
+    add = add_waiting_variant if is_awaited(registry, names[0]) else add_variant
+    for file in files:
+        add(registry, names[0], file)
+
+
+def switch_verdict(file: Path, settings: FrigateSettings, answer_limit_ms: int | None) -> str:
+    """Tests the models of the Frigate of *file* on this machine, and returns whether it can be
+    switched to *settings*, as text. Raises EdgeError."""
+    from edgesdk.integrations.frigate_config import read_frigate_config
+    from edgesdk.integrations.frigate_readiness import check_readiness, verdict
+
+    backends = read_tables(pool_folder() / "node.toml").get("node", {}).get("backends", ())
+    config, registry = read_frigate_config(file), pool_registry()
+    return verdict(
+        check_readiness(
+            config, settings, registry, answer_limit_ms=answer_limit_ms, backends=backends
+        )
+    )
 
 
 def served_to_frigate() -> tuple[Sequence[str], int | None]:

@@ -64,6 +64,7 @@ class IntegrationServers:
                 config.frigate,
                 answer_s=self.detection.answer_limit_ns / 1e9,
                 record=state_directory(node.config.node) / "frigate-detectors.json",
+                users=config.frigate_users,
             )
             frigate.start()
             self._closing.callback(frigate.close)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import json
 import os
+import socket
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -21,6 +25,7 @@ from edgesdk.config import Config, Duration, NodeConfig, ServeConfig
 from edgesdk.errors import ModelInvalid
 from edgesdk.integrations.frigate import FrigateServer
 from edgesdk.integrations.frigate_models import FrigateModels
+from edgesdk.integrations.frigate_socket import restrict_socket
 from edgesdk.integrations.frigate_variants import add_variant, remove_variants
 from edgesdk.integrations.servers import IntegrationServers
 from edgesdk.listen import free_port
@@ -449,6 +454,36 @@ def test_such_a_server_is_a_device_of_another_node(
     assert cars.scores[0] == pytest.approx(230 / 255, abs=0.01)
     assert np.allclose(cars.boxes[0], [37.5, 87.5, 62.5, 112.5], atol=1)
     loader.close()
+
+
+def connects_as(user, folder):
+    """Connects from within *folder*, as a container does that has mounted it."""
+    program = (
+        f"import os, socket; os.setgroups([]); os.setgid({user}); os.setuid({user}); "
+        "os._exit(socket.socket(socket.AF_UNIX).connect_ex('zmq_detector'))"
+    )
+    return subprocess.run([sys.executable, "-c", program], cwd=folder).returncode == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket as another user")
+@pytest.mark.parametrize("has_acl", [True, False])
+@pytest.mark.parametrize("mode", [0o755, 0o700])
+def test_a_socket_admits_frigates_user_and_no_other(tmp_path, monkeypatch, mode, has_acl):
+    def unsupported(*arguments):
+        raise OSError(errno.ENOTSUP, "Operation not supported")
+
+    folder = tmp_path / "socket"
+    folder.mkdir()
+    folder.chmod(mode)
+    if not has_acl:
+        monkeypatch.setattr(os, "setxattr", unsupported)
+    for _ in range(2):  # a restart finds the folder's earlier list
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(folder / "zmq_detector"))
+            listener.listen()
+            restrict_socket(folder / "zmq_detector", [1000])
+            assert [connects_as(user, folder) for user in (0, 1000, 1001)] == [True, True, False]
+        (folder / "zmq_detector").unlink()
 
 
 def test_a_socket_file_is_for_the_owner_of_its_folder_alone(tmp_path: Path) -> None:

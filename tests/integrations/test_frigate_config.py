@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -165,6 +166,52 @@ def test_converting_the_printed_settings_changes_nothing(tmp_path: Path) -> None
     assert first["detectors"]["pool0"]["request_timeout_ms"] == 400
     assert "--detector-server" not in text
     assert printed(tmp_path, yaml.safe_dump(first))[0] == first
+
+
+@pytest.mark.parametrize(
+    ("detectors", "count"),
+    [
+        ("{a: {type: edgetpu}}", 2),
+        ("{a: {type: edgetpu, device: 'usb:0'}, b: {type: edgetpu, device: 'usb:1'}}", 3),
+        ("{a: {type: edgetpu, device: pci}, b: {type: edgetpu, device: pci}}", 3),
+        ("{a: {type: onnx}, b: {type: onnx}}", 2),
+        ("{a: {type: onnx, device: 0}, b: {type: onnx, device: 1}}", 3),
+    ],
+)
+def test_there_is_one_detector_per_device_plus_one(tmp_path, detectors, count):
+    assert len(printed(tmp_path, f"detectors: {detectors}")[0]["detectors"]) == count
+
+
+def test_tracked_classes_that_a_substitute_lacks_are_named(tmp_path, monkeypatch):
+    def convert(model):
+        create(
+            tmp_path,
+            "config.yml",
+            f"detectors: {{t: {{type: tensorrt}}}}\nmodel: {model}\n"
+            "objects: {track: [person, bus]}\n"
+            "cameras: {door: {objects: {track: [package]}}, yard: {objects: }}",
+        )
+        return settings_for(read_frigate_config(tmp_path), ModelRegistry(tmp_path / "cache"))
+
+    monkeypatch.setattr(ModelRegistry, "obtain", lambda r, _: ObtainedModel(r.resolve("yolox-s")))
+    missing = "Frigate tracks package, which yolox-s does not detect"
+    assert convert("{path: 'plus://abc'}").obstacles[0].startswith(missing)
+    settings = convert("{path: /config/yolov7.trt}")
+    assert f"{missing}." in settings.notes
+    assert not settings.obstacles
+    assert settings.models[0][0].labelmap == {5: "bus"}, "Frigate's coco-80.txt calls it car"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make another user's folder")
+@pytest.mark.parametrize(
+    ("version", "owner", "users"),
+    [("0.19-0", 1234, [1234]), ("0.19-0", 0, [1000]), ("0.18-0", 1234, [1234, 1000])],
+)
+def test_frigates_user_is_the_owner_of_its_configuration(tmp_path, version, owner, users):
+    create(tmp_path, "config.yml", f"version: {version}\ncameras: {{}}")
+    os.chown(tmp_path / "config.yml", owner, owner)
+    settings = settings_for(read_frigate_config(tmp_path), ModelRegistry(tmp_path / "cache"))
+    assert settings.users == users
 
 
 ALIAS_BOMB = "a0: &a0 [v]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40))

@@ -129,5 +129,5 @@ def test_a_frigate_without_the_zmq_detector_must_be_upgraded(
     tmp_path: Path, version: object, is_old: bool
 ) -> None:
     (tmp_path / "config.yml").write_text(f"cameras: {{}}\nversion: {version}\n")
-    notes = settings_for(read_frigate_config(tmp_path), ModelRegistry(tmp_path / "cache")).notes
-    assert any("upgrade Frigate" in note for note in notes) == is_old
+    settings = settings_for(read_frigate_config(tmp_path), ModelRegistry(tmp_path / "cache"))
+    assert any("upgrade Frigate" in obstacle for obstacle in settings.obstacles) == is_old
