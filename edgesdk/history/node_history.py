@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import subprocess
 import sys
@@ -23,7 +24,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.archive import HOUR_NS, Archive, Hour
 from edgesdk.history.blank_history import BlankHistory
 from edgesdk.history.housekeeping import Housekeeper
-from edgesdk.history.location import HistoryNote, leave_note
+from edgesdk.history.location import HistoryNote, leave_note, read_note
 from edgesdk.history.ownership import (
     HISTORY_VERSION,
     CameraFolders,
@@ -82,7 +83,7 @@ class LiveHistory(BlankHistory):
         owner = read_owner_id(state) or new_owner_id()
         self._folders = CameraFolders(root, owner, node_name(self._config.node), settings)
         self._store_owner()
-        self._has_note = True
+        self._has_note, self._is_absent = True, False
         self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
         self.sink = HistorySink(root, self._folders.folder)
@@ -100,9 +101,20 @@ class LiveHistory(BlankHistory):
     def open(self) -> None:
         """Creates and marks the folder, makes room if its disk is full, and notes it for
         :func:`~edgesdk.history.location.history_root`. Raises HistoryError where it has a newer
-        format, and OSError."""
-        if self._ask_disk(self._mark_root):
-            self._ask_disk(self._make_room)
+        format, and OSError unless its disk seems to be absent."""
+        try:
+            if self._ask_disk(self._mark_root):
+                self._ask_disk(self._make_room)
+        except OSError as error:
+            # A folder that never worked is more likely a wrong path. A service sees the mount
+            # point of an absent disk as read-only.
+            note = read_note(self._config)
+            if error.errno != errno.EROFS and not (
+                note and Path(note.path) == self.root.absolute()
+            ):
+                raise
+            self._is_absent = True
+            log.error("nothing is recorded until %s can be written: %s", self.root, error.strerror)
         self._has_note = self._config.history is None
         self._store_state()
 
@@ -141,9 +153,10 @@ class LiveHistory(BlankHistory):
             recorded = bool(keep_ns.get(camera))
             if camera in self._incarnations and (self._folders.known(camera) or not recorded):
                 continue
-            reason: object = f"{self.root} does not respond"
+            state = "cannot be written" if self._is_absent else "does not respond"
+            reason: object = f"{self.root} {state}"
             try:
-                if self._ask_disk(partial(self._look_up, camera, recorded)):
+                if not self._is_absent and self._ask_disk(partial(self._look_up, camera, recorded)):
                     continue
             except (OSError, HistoryError) as error:
                 reason = error
@@ -166,7 +179,8 @@ class LiveHistory(BlankHistory):
         """Returns whether the folder of a camera that is not recorded has become available."""
         wanted = {name for name, keep_ns in self._folders.settings.keep_ns.items() if keep_ns}
         missing = wanted & self._config.cameras.keys() - self._recorded.keys()
-        return any(self._folders.known(name) for name in missing) and not self._is_stuck
+        is_available = not (self._is_stuck or self._is_absent)
+        return is_available and any(self._folders.known(name) for name in missing)
 
     def record(self, camera: str) -> str:
         """Returns the folder in which *camera* is recorded; empty if it is not."""
@@ -260,7 +274,11 @@ class LiveHistory(BlankHistory):
             self._observe_clock()
             with suppress(OSError):
                 self._store_state()
-            if self._clock() >= sweep_at or self._housekeeper.is_full():
+            if self._is_absent:
+                with suppress(OSError, HistoryError):
+                    self._mark_root()
+                    self._is_absent = False  # the sweep claims the cameras' folders
+            elif self._clock() >= sweep_at or self._housekeeper.is_full():
                 sweep_at = self._clock() + _SWEEP_SECONDS
                 try:
                     self._start_idle_work(self._housekeeper.sweep())

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from edgesdk.config import Config, parse_config
+from edgesdk.errors import ConfigError
 from edgesdk.history.node_history import LiveHistory, open_history
 from edgesdk.history.ownership import read_mark
 from edgesdk.runtime import Node
@@ -93,3 +94,23 @@ def test_analysis_starts_although_the_disk_hangs_and_recording_follows(
         wait_for(lambda: history.wants_retry)
         node.apply(config)
         wait_for(lambda: list(tmp_path.glob("h/door/*/*/*.mp4")))
+
+
+def test_a_node_starts_without_the_disk_that_it_used_before_and_records_when_it_returns(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("edgesdk.history.node_history._TEND_SECONDS", 0.05)
+    config = configured(tmp_path, "synthetic:", "path = 'disk/video', free = '0%'", door="1d")
+    (tmp_path / "disk").symlink_to("device")
+    with pytest.raises(ConfigError, match="choose a writable folder"):
+        open_history(config)
+    (tmp_path / "device").mkdir()
+    open_history(config).close()
+    (tmp_path / "device").rename(tmp_path / "unplugged")
+    with closing(open_history(config)) as history:
+        history.apply(config, history.prepare(config, ["door"]))
+        assert not history.record("door")
+        assert not history.wants_retry
+        (tmp_path / "unplugged").rename(tmp_path / "device")
+        wait_for(lambda: history.wants_retry)
+        assert history.prepare(config, ["door"]) == {"door": str(tmp_path / "disk/video/door")}
