@@ -70,6 +70,14 @@ GROUPS = {
 """The headings under which ``edgesdk --help`` lists the commands."""
 
 # These commands normally end on a signal, so the handlers are installed before anything else.
+_EXTRAS = {
+    "cryptography": "cluster",
+    "ifaddr": "cluster",
+    "zeroconf": "cluster",
+    "starlette": "web",
+    "uvicorn": "web",
+    "zmq": "serve",
+}
 _RUN_UNTIL_STOPPED = ("demo", "run", "agent", "serve", "join", "manage", "portal")
 
 # Plainer wording for the validation messages that typer takes from pydantic.
@@ -241,6 +249,9 @@ def _as_edge_error(error: Exception, words: list[str]) -> EdgeError:
     # Typer vendors click, so click's exceptions cannot be recognised by class.
     if callable(getattr(error, "format_message", None)):
         return UsageError(_misuse(error, words))
+    if isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
+        extra = _EXTRAS[error.name]
+        return UsageError(f"this needs {error.name}: install edgesdk with its extra [{extra}]")
     if isinstance(error, OSError):
         if error.errno in (errno.EROFS, errno.EACCES, errno.ENOSPC) and error.filename:
             return EdgeError(

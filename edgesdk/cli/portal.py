@@ -120,7 +120,7 @@ def portal(
         from edgesdk.portal.server import run_portal
     except ModuleNotFoundError as error:
         raise UsageError(
-            f"the portal needs {error.name}: install edgesdk with its extra [serve]"
+            f"the portal needs {error.name}: install edgesdk with its extra [web]"
         ) from None
 
     demo = folder == _DEMO

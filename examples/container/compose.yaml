@@ -7,6 +7,7 @@ services:
     build:
       context: ../..
       dockerfile: examples/container/Containerfile
+      # target: coral  # for a Coral; pass its device as in Containers in docs/agent.md
     restart: unless-stopped
     # Other nodes join over the LAN with mutual TLS. All other ports listen on loopback only.
     # The web UI is http://127.0.0.1:7480

@@ -29,7 +29,7 @@ def gstreamer(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         pytest.skip("GStreamer is not installed (Debian: python3-gi gir1.2-gst-plugins-base-1.0)")
 
 
-# A mock of gi/overrides/Gst.py in python3-gst-1.0 1.26.2; .ci/guides runs the real one.
+# A mock of gi/overrides/Gst.py in python3-gst-1.0 1.26.2.
 WRAPPED_STRUCTURES = """
 import contextlib
 import gi
