@@ -109,11 +109,16 @@ class Coral(WorkerBackend):
         """
         self.ask("delegate_empty_operator", self.address(device))
 
-    def is_known_to_match(self) -> bool:
-        """Returns whether the versions of libedgetpu and the interpreter show that they match."""
+    def doubt_about(self, device: str) -> str:
+        """Returns why *device*, which does not open, may not work even once its present user
+        releases it; empty if there is no such sign."""
+        if self.ask("is_claimed", device) is False:
+            return "no process is using it"
         probe = self.probe()
         built_for, package = probe.versions.get(_BUILT_FOR, ""), next(iter(probe.versions), "")
-        return _matches(built_for, package, probe.version)
+        if _matches(built_for, package, probe.version):
+            return ""
+        return f"its versions are not known to match: stop its user for a test, or {_PAIR}"
 
     def explain(self, error: EdgeError, output: str) -> EdgeError:
         if self._versions and _MISMATCH.search(str(error)):
@@ -265,6 +270,14 @@ def _paths() -> dict[str, str]:
     return paths
 
 
+def is_claimed(name: str) -> bool | None:
+    """Returns whether a process has claimed the Edge TPU *name*; None unless sysfs shows it."""
+    path = _paths().get(name, "")
+    if not (name.startswith("usb") and path and Path(path).exists()):
+        return None
+    return Path(f"{path}:1.0/driver").exists()
+
+
 _opened: set[str] = set()  # by this process
 
 
@@ -276,7 +289,7 @@ def _delegate(device: str) -> Any:
     used, pycoral = _runtime()
     # libedgetpu resets a USB device before it claims it (PrepareUsbDevice in usb_driver.cc), which
     # would break the program that uses it, such as Frigate.
-    if name not in _opened and Path(f"{_paths().get(name, '')}:1.0/driver").exists():
+    if name not in _opened and is_claimed(name):
         message = f"the Edge TPU {name} is in use by another process"
         raise DeviceUnavailable(message, backend="coral", device=name)
     try:

@@ -151,7 +151,7 @@ def manage(
             _show_dry_run(found, document)
     else:
         if provider != "cluster":  # existing nodes keep the models that their history is keyed by
-            streams = with_fleet_models(streams, ModelRegistry(), _tell)
+            streams = with_fleet_models(streams, ModelRegistry(), _tell, interrupts.asked)
         account = Budget() if budget is None else _account(folder, budget)
         source: Provider
         if provider == "local":

@@ -144,7 +144,7 @@ def serve_command(
             min=0,
             max=MAX_USER_ID,
             help="The user who may connect to the Unix socket: Frigate's PUID. Default: the owner "
-            f"of --frigate-config, or {FRIGATE_USER}.",
+            f"of --frigate-config, the earlier setting, or {FRIGATE_USER}.",
         ),
     ] = None,
 ) -> None:
@@ -204,7 +204,7 @@ def serve_command(
         tiles=tiles,
         answer_limit_ms=answer_limit,
         detector_servers=servers,
-        frigate_users=() if users == [FRIGATE_USER] else users,
+        frigate_users=users,
     )
     config = load_config(folder / "node.toml")  # user settings override the generated ones
     served = config.serve

@@ -151,15 +151,17 @@ def _recreating(folder: Path) -> list[str]:
     The service cannot do that itself, because the folder's parent is read-only for it.
     """
     status = folder.stat()
+    mode = f"{stat.S_IMODE(status.st_mode):o}"
     in_run = folder.is_relative_to("/run") and not folder.is_relative_to("/run/user")
     if in_run and folder != Path("/run") and status.st_uid == os.geteuid():
         # Preserved, because a container's mount would keep showing a deleted folder.
         name = quoted(str(folder.relative_to("/run")))
-        return [f"RuntimeDirectory={name}", "RuntimeDirectoryPreserve=yes"]
+        options = [f"RuntimeDirectoryMode={mode}", "RuntimeDirectoryPreserve=yes"]
+        return [f"RuntimeDirectory={name}", *options]
     # As the service's user: root would follow that user's symbolic links.
     command = ["/usr/bin/setpriv", f"--reuid={os.geteuid()}", f"--regid={os.getegid()}"]
     owner = f"-o {status.st_uid} -g {status.st_gid} " if os.geteuid() == 0 else ""
-    script = f'[ -e "$0" ] || install -d {owner}-m {stat.S_IMODE(status.st_mode):o} "$0"'
+    script = f'[ -e "$0" ] || install -d {owner}-m {mode} "$0"'
     mount = next(filter(os.path.ismount, (folder, *folder.parents)), Path("/"))
     if mount != Path("/"):  # without its disk, the recordings would fill the system's
         script = f'mountpoint -q "$1" || exit 0; {script}'

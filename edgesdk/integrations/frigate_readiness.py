@@ -39,7 +39,7 @@ _ROUNDS = 5
 
 
 @dataclass(frozen=True)
-class Finding:
+class ReadinessCheck:
     """The outcome of one test, and its evidence or its cause and remedy."""
 
     passed: bool
@@ -53,7 +53,7 @@ def check_readiness(
     *,
     answer_limit_ms: int | None = None,
     backends: Collection[str] = (),
-) -> list[Finding]:
+) -> list[ReadinessCheck]:
     """Returns a finding for each model of *settings*, and one for each of their obstacles.
 
     A device that another program has open is left alone. backends: those that the node may use; by
@@ -64,7 +64,7 @@ def check_readiness(
         limit_ms = min(limit_ms, settings.timeout_ms - MARGIN_MS)
     # Frigate's previous detector servers stay in use, so this machine may be slow.
     tester = _Tester(registry, backends, float("inf") if settings.servers else limit_ms)
-    findings = [Finding(False, obstacle) for obstacle in settings.obstacles]
+    findings = [ReadinessCheck(False, obstacle) for obstacle in settings.obstacles]
     for model, _ in settings.models:
         failures: list[str] = []
         for finding in tester.attempts(config, model):
@@ -75,11 +75,11 @@ def check_readiness(
                 break
             failures.append(finding.text)
         else:
-            findings += [Finding(False, text) for text in dict.fromkeys(failures)]
+            findings += [ReadinessCheck(False, text) for text in dict.fromkeys(failures)]
     return findings
 
 
-def verdict(findings: Sequence[Finding]) -> str:
+def verdict(findings: Sequence[ReadinessCheck]) -> str:
     """Formats *findings* for Frigate's administrator."""
     failures = [f"- {finding.text}" for finding in findings if not finding.passed]
     if not failures:
@@ -95,7 +95,7 @@ class _Tester:
         self._registry, self._allowed, self._limit_ms = registry, backends, limit_ms
         self._entries = {entry.name: entry for entry in discover()}
 
-    def attempts(self, config: FrigateConfig, model: ModelSection) -> Iterator[Finding]:
+    def attempts(self, config: FrigateConfig, model: ModelSection) -> Iterator[ReadinessCheck]:
         """Tests *model*, then its variants, one device at a time. Yields at least once."""
         path, name = model.path or "", upload_name(model)
         if path.endswith(REGISTRY_SUFFIX):
@@ -110,24 +110,24 @@ class _Tester:
         elif path in _IMAGE_MODELS:
             yield from self._runtime(name, _IMAGE_MODELS[path])
         else:
-            yield Finding(False, _not_found(config, path))
+            yield ReadinessCheck(False, _not_found(config, path))
         for variant in models.variants_for(name):
             yield from self._file(f"the variant of {name}", variant, model)
 
-    def _registered(self, name: str) -> Iterator[Finding]:
+    def _registered(self, name: str) -> Iterator[ReadinessCheck]:
         try:
             yield from self._card(f"{name}{REGISTRY_SUFFIX}", self._registry.obtain(name).card)
         except EdgeError as error:
-            yield Finding(False, f"the model {name} is not available: {error}")
+            yield ReadinessCheck(False, f"the model {name} is not available: {error}")
 
-    def _file(self, name: str, file: Path, model: ModelSection) -> Iterator[Finding]:
+    def _file(self, name: str, file: Path, model: ModelSection) -> Iterator[ReadinessCheck]:
         try:
             with tempfile.TemporaryDirectory() as folder:
                 yield from self._card(name, trial_card(file, configured_form(model), Path(folder)))
         except (EdgeError, OSError) as error:
-            yield Finding(False, f"{name} cannot be used: {error}")
+            yield ReadinessCheck(False, f"{name} cannot be used: {error}")
 
-    def _card(self, name: str, card: ModelCard) -> Iterator[Finding]:
+    def _card(self, name: str, card: ModelCard) -> Iterator[ReadinessCheck]:
         for variant in card.variants:
             others = [
                 other
@@ -139,14 +139,14 @@ class _Tester:
                     backend, devices = self._devices(backend_name)
                 except EdgeError as error:
                     if backend_name not in others:
-                        yield Finding(False, f"{name} needs {backend_name}: {error}")
+                        yield ReadinessCheck(False, f"{name} needs {backend_name}: {error}")
                     continue
                 for device in devices:
                     yield self._run(name, card, variant, backend, device)
 
     def _run(
         self, name: str, card: ModelCard, variant: Variant, backend: Backend, device: str
-    ) -> Finding:
+    ) -> ReadinessCheck:
         place = f"{backend.name}:{device}"
         try:
             options = LoadOptions(precision="fast")
@@ -158,22 +158,22 @@ class _Tester:
         except EdgeError as error:
             return self._failure(name, backend, device, error)
         if result.milliseconds is None or result.outcome == "failed":
-            return Finding(False, f"{name} fails on {place}: {result.detail}")
+            return ReadinessCheck(False, f"{name} fails on {place}: {result.detail}")
         if result.milliseconds > self._limit_ms:
-            return Finding(
+            return ReadinessCheck(
                 False,
                 f"{name} takes {result.milliseconds:.0f} ms on {place}, but the answer limit is "
                 f"{self._limit_ms:.0f} ms; make an accelerator work (see edgesdk doctor), or raise "
                 "--answer-limit",
             )
-        return Finding(True, f"{name} ran on {place} in {result.milliseconds:.1f} ms")
+        return ReadinessCheck(True, f"{name} ran on {place} in {result.milliseconds:.1f} ms")
 
-    def _runtime(self, name: str, backend_name: str) -> Iterator[Finding]:
+    def _runtime(self, name: str, backend_name: str) -> Iterator[ReadinessCheck]:
         """Tests the runtime for a model in Frigate's image, whose file is out of reach."""
         try:
             backend, devices = self._devices(backend_name)  # LiteRT's probe runs a small model
         except EdgeError as error:
-            yield Finding(False, f"{name} needs {backend_name}: {error}")
+            yield ReadinessCheck(False, f"{name} needs {backend_name}: {error}")
             return
         for device in devices:
             try:
@@ -183,24 +183,23 @@ class _Tester:
                 yield self._failure(name, backend, device, error)
             else:
                 evidence = f"{backend_name}:{device} passed its self-test"
-                yield Finding(True, f"{name} is in Frigate's image; {evidence}")
+                yield ReadinessCheck(True, f"{name} is in Frigate's image; {evidence}")
 
-    def _failure(self, name: str, backend: Backend, device: str, error: EdgeError) -> Finding:
+    def _failure(
+        self, name: str, backend: Backend, device: str, error: EdgeError
+    ) -> ReadinessCheck:
         """Judges a device that failed. One that Frigate has open passes if all else is in place."""
         place = f"{backend.name}:{device}"
         if not isinstance(error, DeviceUnavailable) or backend.name not in _SINGLE_USER:
-            return Finding(False, f"{name} fails on {place}: {error}")
+            return ReadinessCheck(False, f"{name} fails on {place}: {error}")
         for chip in find_accelerators(Path("/"), {}, {backend.name: [device]}, {}):
             if chip.ways and chip.obstacle:
-                return Finding(False, f"{name} needs {place}: {chip.obstacle}; {chip.remedy}")
-        if hasattr(backend, "is_known_to_match") and not backend.is_known_to_match():
-            return Finding(
-                False,
-                f"{name} needs {place}, which does not open, and its runtime's versions are not "
-                "known to match; install the runtime as in docs/backends.md, or stop Frigate for "
-                "this check",
-            )
-        return Finding(
+                return ReadinessCheck(
+                    False, f"{name} needs {place}: {chip.obstacle}; {chip.remedy}"
+                )
+        if hasattr(backend, "doubt_about") and (doubt := backend.doubt_about(device)):
+            return ReadinessCheck(False, f"{name} needs {place}: {error}; {doubt}")
+        return ReadinessCheck(
             True,
             f"{name} has its runtime, which lists {place}. The model was not run: the device does "
             "not open, as expected while Frigate or the pool uses it",

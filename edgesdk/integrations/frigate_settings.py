@@ -7,6 +7,7 @@ Frigate's own detectors choose, download or convert a model. Its ``zmq`` detecto
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 import shlex
 import socket
@@ -147,8 +148,10 @@ def settings_for(config: FrigateConfig, registry: ModelRegistry) -> FrigateSetti
     """
     settings = FrigateSettings(lists_models=config.lists_models)
     if config.owner not in (0, FRIGATE_USER):
-        # From 0.19, Frigate gives /config to its user. An earlier one still has that upgrade ahead.
-        settings.users = [config.owner] if config.lists_models else [config.owner, FRIGATE_USER]
+        # From 0.19, Frigate gives /config to its user. An earlier one still has that upgrade ahead,
+        # and a file of the caller's may be a copy.
+        is_certain = config.lists_models and config.owner != os.geteuid()
+        settings.users = [config.owner] if is_certain else [config.owner, FRIGATE_USER]
     if config.predates_zmq:
         settings.obstacles.append(
             "This file was written for a Frigate that has no zmq detector. First upgrade Frigate "

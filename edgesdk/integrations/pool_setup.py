@@ -55,8 +55,9 @@ def set_up_server(
 ) -> None:
     """Creates the pool's CA, unless it exists, and writes ``node.toml`` in :func:`pool_folder`.
 
-    The arguments are the keys of ``[serve]``; *detector_servers* become devices of the node. Raises
-    UsageError if this machine is in another pool.
+    The arguments are the keys of ``[serve]``; *detector_servers* become devices of the node.
+    Without *frigate_users*, the earlier ones stay admitted. Raises UsageError if this machine is in
+    another pool.
     """
     from edgesdk.cluster.pki_authority import Authority
 
@@ -78,6 +79,8 @@ def set_up_server(
         folder.mkdir(parents=True, exist_ok=True)
         made = Authority.create(authority, socket.gethostname())
         made.add(_host_name(), out=folder / "node.bundle")
+    if not frigate_users:
+        frigate_users = read_tables(folder / "node.toml").get("serve", {}).get("frigate_users", ())
     devices = [f"zmq:{server}" for server in dict.fromkeys(detector_servers)]
     write_config(
         folder,

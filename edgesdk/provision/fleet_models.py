@@ -6,29 +6,34 @@ results and the operator ids by which state migrates.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from edgesdk.errors import ModelError, NetworkUnavailable
+from edgesdk.errors import Cancelled, ModelError, NetworkUnavailable
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.provision.fleet_observer import ManagedStream
 from edgesdk.runtime.model_choice import fallback_warning
+from edgesdk.runtime.model_manager import download_progress, no_progress
 
 
 def with_fleet_models(
-    streams: Sequence[ManagedStream], registry: ModelRegistry, report: Callable[[str], object]
+    streams: Sequence[ManagedStream],
+    registry: ModelRegistry,
+    report: Callable[[str], object],
+    stop: threading.Event,
 ) -> list[ManagedStream]:
     """Returns *streams* with a model for each requirement of their applications.
 
     The models are chosen, downloaded and recorded in *registry* as for a node, so a restart keeps
-    them. *report* receives each choice, and why none could be made.
+    them. *report* receives each choice, and why none could be made. *stop* cancels a download.
     """
     models: dict[str, dict[str, str]] = {}
     for app in dict.fromkeys(stream.app for stream in streams):
         try:
-            models[app] = _choose(app, registry)
-        except (ModelError, NetworkUnavailable) as error:  # noqa: PERF203
+            models[app] = _choose(app, registry, stop)
+        except (Cancelled, ModelError, NetworkUnavailable) as error:  # noqa: PERF203
             report(f"{app}: each machine chooses its own model, because this one cannot: {error}")
             models[app] = {}
     for requirement, name in sorted({pair for pairs in models.values() for pair in pairs.items()}):
@@ -37,10 +42,10 @@ def with_fleet_models(
     return [replace(stream, models=tuple(models[stream.app].items())) for stream in streams]
 
 
-def _choose(app: str, registry: ModelRegistry) -> dict[str, str]:
+def _choose(app: str, registry: ModelRegistry, stop: threading.Event) -> dict[str, str]:
     """Returns the model names by requirement of the application at the address *app*."""
     references = set()
-    with registry.choosing() as choose:
+    with registry.choosing(download_progress(no_progress, stop)) as choose:
 
         def resolve(reference: str) -> ModelCard:
             references.add(reference.partition("@")[0])

@@ -150,6 +150,7 @@ def test_a_recent_library_runs_under_litert_without_a_warning(
 def test_a_stick_that_another_process_has_claimed_is_not_reset(stick, tmp_path, monkeypatch):
     monkeypatch.setenv("EDGETPU_PATH", str(tmp_path / "2-1"))
     first = stick.open("usb:0")
+    (tmp_path / "2-1").mkdir()
     (tmp_path / "2-1:1.0/driver").mkdir(parents=True)
     stick.open("usb:0").unload()  # the claim is this worker's own
     first.unload()

@@ -67,10 +67,12 @@ def test_the_history_is_not_created_while_its_disk_is_absent(tmp_path, monkeypat
 
 
 def test_a_folder_in_run_is_left_to_systemd(monkeypatch, tmp_path):
+    tmp_path.chmod(0o750)
     status = tmp_path.stat()
     monkeypatch.setattr(Path, "stat", lambda path, **options: status)
     assert service._recreating(Path("/run/frigate/socket")) == [
         'RuntimeDirectory="frigate/socket"',
+        "RuntimeDirectoryMode=750",
         "RuntimeDirectoryPreserve=yes",
     ]
 

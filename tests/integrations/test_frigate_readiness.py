@@ -73,6 +73,8 @@ def test_a_coral_that_frigate_has_open_needs_versions_that_match(check, tmp_path
     verdict = check(CORAL)
     assert verdict.startswith("Ready")
     assert "The model was not run" in verdict
+    monkeypatch.setenv("EDGETPU_PATH", str(tmp_path))  # in sysfs, and no interface is claimed
+    assert "no process is using it" in check(CORAL)
 
 
 @pytest.mark.parametrize("with_option", [True, False])

@@ -169,7 +169,7 @@ def test_a_fleet_keeps_one_model_per_requirement(tmp_path):
     streams = [ManagedStream("both", c, "synthetic:", f"{tmp_path}/app.py:both", 1) for c in "ab"]
     for _ in range(2):
         messages = []
-        pinned = with_fleet_models(streams, registry, messages.append)
+        pinned = with_fleet_models(streams, registry, messages.append, threading.Event())
         assert [stream.models for stream in pinned] == [((PERSON, "yolox-tiny"),)] * 2
         assert messages == [f'the fleet uses yolox-tiny for "{PERSON}"']
         install(tmp_path, "yolox-s")
