@@ -345,6 +345,8 @@ class _Converter:
         width, height = card.input_size
         is_bgr = card.inputs_of(card.variants[0])[0].colour.startswith("BGR")
         is_coco = card.labels == coco.labels
+        # Frigate compares labels with objects.track, where they are in lower case.
+        labels = {id_: name.lower() for id_, name in card.labels.items()}
         return ModelSection(
             scene=model.scene,
             path=f"/{card.name}{REGISTRY_SUFFIX}",
@@ -353,7 +355,7 @@ class _Converter:
             height=height,
             input_pixel_format="bgr" if is_bgr else "rgb",
             labelmap_path=_COCO_80 if is_coco else None,
-            labelmap=self._vehicles(bus=5, truck=7) if is_coco else dict(card.labels),
+            labelmap=self._vehicles(bus=5, truck=7) if is_coco else labels,
         )
 
     def _vehicles(self, **ids: int) -> dict[int, str] | None:
@@ -363,7 +365,8 @@ class _Converter:
 
     def _check_classes(self, model: ModelSection, substitute: str, classes: Sequence[str]) -> None:
         """Reports the tracked classes that the substitute for *model* lacks."""
-        missing = [name for name in self._config.tracked if name not in classes]
+        labels = {name.lower() for name in classes}
+        missing = [name for name in self._config.tracked if name not in labels]
         if not missing:
             return
         text = f"Frigate tracks {', '.join(missing)}, which {substitute} does not detect"

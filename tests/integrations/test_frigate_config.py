@@ -200,6 +200,11 @@ def test_tracked_classes_that_a_substitute_lacks_are_named(tmp_path, monkeypatch
     assert f"{missing}." in settings.notes
     assert not settings.obstacles
     assert settings.models[0][0].labelmap == {5: "bus"}, "Frigate's coco-80.txt calls it car"
+    fallback = ObtainedModel(ModelRegistry(tmp_path).resolve("objects-ssd"))
+    monkeypatch.setattr(ModelRegistry, "obtain", lambda *arguments: fallback)
+    settings = convert("{}")
+    assert settings.obstacles[0].startswith("Frigate tracks bus, package, which objects-ssd")
+    assert "person" in settings.models[0][0].labelmap.values(), "the card has Person"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make another user's folder")
