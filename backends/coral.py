@@ -20,7 +20,7 @@ import subprocess
 import zlib
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import parse_qsl
@@ -239,7 +239,7 @@ def versions() -> dict[str, str]:
     library = re.sub(r"BuildLabel\(.*?\), ", "", _library_version())
     found = {used.package: used.version, "libedgetpu": library}
     other = litert.version_of("tflite-runtime")
-    if used.package != _preferred_package() and other != "unknown":
+    if used.package == _LITERT and _preferred_package() != _LITERT and other != "unknown":
         found[_UNUSED] = other
     if _built_for():
         found[_BUILT_FOR] = _built_for()
@@ -293,12 +293,10 @@ def _delegate(device: str) -> Any:
         message = f"the Edge TPU {name} is in use by another process"
         raise DeviceUnavailable(message, backend="coral", device=name)
     try:
-        load = (
-            pycoral.load_edgetpu_delegate
-            if pycoral
-            else partial(used.module.load_delegate, LIBRARY)
-        )
-        delegate = load(given)
+        if pycoral:
+            delegate = pycoral.load_edgetpu_delegate(given)
+        else:
+            delegate = used.module.load_delegate(LIBRARY, given)
     except (ValueError, OSError):  # libedgetpu gives no reason
         raise DeviceUnavailable(
             f"the Edge TPU {name} does not open: another process is using it, this user lacks "

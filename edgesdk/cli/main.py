@@ -69,7 +69,7 @@ GROUPS = {
 }
 """The headings under which ``edgesdk --help`` lists the commands."""
 
-# These commands normally end on a signal, so the handlers are installed before anything else.
+# The extra that installs each optional package.
 _EXTRAS = {
     "cryptography": "cluster",
     "ifaddr": "cluster",
@@ -78,6 +78,8 @@ _EXTRAS = {
     "uvicorn": "web",
     "zmq": "serve",
 }
+
+# These commands normally end on a signal, so the handlers are installed before anything else.
 _RUN_UNTIL_STOPPED = ("demo", "run", "agent", "serve", "join", "manage", "portal")
 
 # Plainer wording for the validation messages that typer takes from pydantic.

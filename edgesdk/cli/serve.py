@@ -178,11 +178,9 @@ def serve_command(
         settings = converted_settings(frigate_config)  # without the advice to add them
 
     def verdict(limit_ms: int | None) -> str:
-        return (
-            switch_verdict(frigate_config, settings, limit_ms)
-            if frigate_config and settings
-            else ""
-        )
+        if frigate_config is None or settings is None:
+            return ""
+        return switch_verdict(frigate_config, settings, limit_ms)
 
     if print_only:
         endpoints, limit_ms = served_to_frigate()
@@ -210,18 +208,14 @@ def serve_command(
     served = config.serve
     assert served is not None
     limit_ms = served.answer_limit and round(served.answer_limit / 1e6)
+    is_excluded = frigate_user not in (None, *served.frigate_users)
     lost = any(f"zmq:{server}" not in config.node.devices for server in servers)
     for option, table, key, is_ignored in (
         ("model", "serve", "model", model and served.model != model),
         ("tiles", "serve", "tiles", tiles and not served.tiles),
         ("answer-limit", "serve", "answer_limit", answer_limit and limit_ms != answer_limit),
         ("detector-server", "node", "devices", lost),
-        (
-            "frigate-user",
-            "serve",
-            "frigate_users",
-            frigate_user not in (None, *served.frigate_users),
-        ),
+        ("frigate-user", "serve", "frigate_users", is_excluded),
     ):
         if is_ignored:
             where = f"[{table}] of {folder / 'node.toml'}"

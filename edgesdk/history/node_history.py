@@ -109,9 +109,8 @@ class LiveHistory(BlankHistory):
             # A folder that never worked is more likely a wrong path. A service sees the mount
             # point of an absent disk as read-only.
             note = read_note(self._config)
-            if error.errno != errno.EROFS and not (
-                note and Path(note.path) == self.root.absolute()
-            ):
+            has_worked = note is not None and Path(note.path) == self.root.absolute()
+            if error.errno != errno.EROFS and not has_worked:
                 raise
             self._is_absent = True
             log.error("nothing is recorded until %s can be written: %s", self.root, error.strerror)

@@ -152,21 +152,24 @@ def _recreating(folder: Path) -> list[str]:
     """
     status = folder.stat()
     mode = f"{stat.S_IMODE(status.st_mode):o}"
-    in_run = folder.is_relative_to("/run") and not folder.is_relative_to("/run/user")
-    if in_run and folder != Path("/run") and status.st_uid == os.geteuid():
+    is_root = os.geteuid() == 0
+    in_run = Path("/run") in folder.parents and not folder.is_relative_to("/run/user")
+    if in_run and not (is_root and status.st_uid):  # systemd gives it to the service's user
         # Preserved, because a container's mount would keep showing a deleted folder.
         name = quoted(str(folder.relative_to("/run")))
         options = [f"RuntimeDirectoryMode={mode}", "RuntimeDirectoryPreserve=yes"]
         return [f"RuntimeDirectory={name}", *options]
-    # As the service's user: root would follow that user's symbolic links.
-    command = ["/usr/bin/setpriv", f"--reuid={os.geteuid()}", f"--regid={os.getegid()}"]
-    owner = f"-o {status.st_uid} -g {status.st_gid} " if os.geteuid() == 0 else ""
+    # Root must not follow a path in which the service's user can place a symbolic link.
+    parents = [parent.stat() for parent in folder.parents]
+    as_root = is_root or not any(parent.st_uid or parent.st_mode & 0o022 for parent in parents)
+    owner = f"-o {status.st_uid} -g {status.st_gid} " if as_root else ""
     script = f'[ -e "$0" ] || install -d {owner}-m {mode} "$0"'
     mount = next(filter(os.path.ismount, (folder, *folder.parents)), Path("/"))
     if mount != Path("/"):  # without its disk, the recordings would fill the system's
         script = f'mountpoint -q "$1" || exit 0; {script}'
-    command += ["--init-groups", "/bin/sh", "-c", script, str(folder), str(mount)]
-    return [f"ExecStartPre=-+{command[0]} {_command_line(command[1:])}"]
+    as_user = f"/usr/bin/setpriv --reuid={os.geteuid()} --regid={os.getegid()} --init-groups "
+    arguments = _command_line([script, str(folder), str(mount)])
+    return [f"ExecStartPre=-+{'' if as_root else as_user}/bin/sh -c {arguments}"]
 
 
 def _command_line(arguments: Sequence[str]) -> str:

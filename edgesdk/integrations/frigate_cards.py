@@ -203,7 +203,8 @@ def _inputs(file: VariantFile, form: InputForm, size: tuple[int, int]) -> list[d
         convention = convention_of(MODEL_TYPES[form.model_type]["kind"])
         real = input_range(tensor.dtype, tensor.quantisation, convention)
         if convention and not real.is_plain:
-            image["mean"], image["scale"] = real.normalisation
+            for key, numbers in real.normalisation._asdict().items():
+                image[key] = list(numbers) if len(numbers) > 1 else numbers[0]
     if form.model_type != "dfine":
         return [image]
     sizes = {"name": "orig_target_sizes", "shape": [1, 2], "dtype": "int64", "constant": list(size)}

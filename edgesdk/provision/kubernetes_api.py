@@ -31,7 +31,7 @@ from edgesdk.provision.kubernetes_pods import printable
 T = TypeVar("T")
 
 _KINDS: dict[str, Any] = {kind.__name__: kind for kind in (Event, Job, Pod, Secret, Service)}
-# For a response without a reason. 404 has none: it must not pass for a Job that is gone.
+# For a response without a reason. 404 is left out: a proxy's must not pass for a Job that is gone.
 _REASONS = {
     401: "Unauthorized",
     403: "Forbidden",
@@ -231,12 +231,12 @@ class KubernetesApi:
                 error = self.explained(what, cause)
                 if error.reason in accept:
                     return None
-                # A Conflict is a concurrent change, such as to the namespace's ResourceQuota.
-                tries_again = error.reason == "Conflict" or error.reason == "Unauthorized" != reason
+                may_be_stale = error.reason == "Unauthorized" and reason != "Unauthorized"
                 if error.reason in _TRANSIENT or isinstance(cause, httpx2.TransportError):
                     wait_s = _retry_after(cause) or self._backoff.next()
                     self._blocked = time.monotonic() + wait_s, error
-                elif not tries_again:
+                # A Conflict is a concurrent change, such as to the namespace's ResourceQuota.
+                elif error.reason != "Conflict" and not may_be_stale:
                     raise error from None
                 reason = error.reason
             else:

@@ -41,9 +41,9 @@ def test_it_may_write_its_own_folders_and_tells_no_secret(unit: str, tmp_path: P
 def run_preparations(unit):
     """Runs the commands that create folders, without their change of user."""
     for line in unit.splitlines():
-        if line.startswith("ExecStartPre=-+/usr/bin/setpriv"):
-            command = shlex.split(line.replace("$$", "$").replace("%%", "%"))
-            subprocess.run(command[command.index("/bin/sh") :], check=True, umask=0o077)
+        if line.startswith("ExecStartPre=-+") and "/bin/sh" in line:
+            command = line[line.index("/bin/sh") :].replace("$$", "$").replace("%%", "%")
+            subprocess.run(shlex.split(command), check=True, umask=0o077)
 
 
 def test_missing_folders_are_created_again_as_they_were(unit, tmp_path):
@@ -64,6 +64,14 @@ def test_the_history_is_not_created_while_its_disk_is_absent(tmp_path, monkeypat
     run_preparations(unit)
     assert not (tmp_path / "disk/video").exists()
     assert f'"-{tmp_path}/disk/video"' in unit
+
+
+def test_a_folder_below_one_that_the_user_can_change_is_not_created_by_root(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1001)
+    tmp_path.chmod(0o777)
+    (tmp_path / "cache").mkdir()
+    (line,) = service._recreating(tmp_path / "cache")
+    assert line.startswith("ExecStartPre=-+/usr/bin/setpriv --reuid=1001 ")
 
 
 def test_a_folder_in_run_is_left_to_systemd(monkeypatch, tmp_path):

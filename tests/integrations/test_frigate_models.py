@@ -207,13 +207,15 @@ def response(registry: ModelRegistry, card: ModelCard, form: InputForm, backend:
     return np.frombuffer(rows_of(Answer(found), form), np.float32).reshape(20, 6)
 
 
-def test_yolov9_for_the_edge_tpu_is_decoded_from_quantised_bins_and_logits(tmp_path: Path) -> None:
+# The second is of an export that was calibrated with ImageNet's normalisation.
+@pytest.mark.parametrize("quantisation", [(1 / 255, -128), (0.0187, -14)])
+def test_yolov9_for_the_edge_tpu_is_decoded_from_quantised_bins_and_logits(tmp_path, quantisation):
     bins = np.full((1, 126, 4, 16), -100, np.int8)
     bins[0, 13, range(4), [1, 1, 2, 3]] = 100  # cell (1, 1) of the stride 8
     logits = np.full((1, 126, CLASSES), -40, np.int8)
     logits[0, 13, 3] = 20
     writer, outputs = TfliteWriter(), []
-    image = writer.tensor("image", [1, HEIGHT, WIDTH, 3], "int8", (1 / 255, -128))
+    image = writer.tensor("image", [1, HEIGHT, WIDTH, 3], "int8", quantisation)
     for name, value in enumerate((logits.max(2, keepdims=True), bins.reshape(1, 126, 64), logits)):
         real = writer.constant(f"real{name}", value.astype(np.float32) / 10)
         outputs.append(writer.tensor(f"out{name}", value.shape, "int8", (0.1, 0)))
