@@ -126,7 +126,7 @@ def test_a_card_without_the_scale_is_reported_once(tmp_path, caplog, backend):
 
 
 @pytest.mark.parametrize(
-    ("quantisation", "scale"), [(WIDE, (255,)), (Quantisation(1 / 255, -128), None)]
+    ("quantisation", "scale"), [(WIDE, 255), (Quantisation(1 / 255, -128), None)]
 )
 def test_a_model_from_frigate_gets_its_scale_too(tmp_path, quantisation, scale):
     signature = tflite_signature(brightness_detector(tmp_path / "yard.tflite", quantisation))
