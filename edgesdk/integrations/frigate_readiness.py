@@ -54,7 +54,7 @@ def check_readiness(
     answer_limit_ms: int | None = None,
     backends: Collection[str] = (),
 ) -> list[ReadinessCheck]:
-    """Returns a finding for each model of *settings*, and one for each of their obstacles.
+    """Returns a check for each model of *settings*, and one for each of their obstacles.
 
     A device that another program has open is left alone. backends: those that the node may use; by
     default all. May take seconds per model.
@@ -64,26 +64,26 @@ def check_readiness(
         limit_ms = min(limit_ms, settings.timeout_ms - MARGIN_MS)
     # Frigate's previous detector servers stay in use, so this machine may be slow.
     tester = _Tester(registry, backends, float("inf") if settings.servers else limit_ms)
-    findings = [ReadinessCheck(False, obstacle) for obstacle in settings.obstacles]
+    checks = [ReadinessCheck(False, obstacle) for obstacle in settings.obstacles]
     for model, _ in settings.models:
         failures: list[str] = []
-        for finding in tester.attempts(config, model):
-            if finding.passed:
-                if failures and not finding.text.startswith(f"{upload_name(model)} "):
-                    finding = replace(finding, text=f"{finding.text}; but {failures[0]}")
-                findings.append(finding)
+        for check in tester.attempts(config, model):
+            if check.passed:
+                if failures and not check.text.startswith(f"{upload_name(model)} "):
+                    check = replace(check, text=f"{check.text}; but {failures[0]}")
+                checks.append(check)
                 break
-            failures.append(finding.text)
+            failures.append(check.text)
         else:
-            findings += [ReadinessCheck(False, text) for text in dict.fromkeys(failures)]
-    return findings
+            checks += [ReadinessCheck(False, text) for text in dict.fromkeys(failures)]
+    return checks
 
 
-def verdict(findings: Sequence[ReadinessCheck]) -> str:
-    """Formats *findings* for Frigate's administrator."""
-    failures = [f"- {finding.text}" for finding in findings if not finding.passed]
+def verdict(checks: Sequence[ReadinessCheck]) -> str:
+    """Formats *checks* for Frigate's administrator."""
+    failures = [f"- {check.text}" for check in checks if not check.passed]
     if not failures:
-        return "\n".join(["Ready to switch Frigate:", *(f"- {f.text}" for f in findings)])
+        return "\n".join(["Ready to switch Frigate:", *(f"- {check.text}" for check in checks)])
     again = "Then check again with the same command; add --print-only while the pool runs."
     return "\n".join(["Do not switch yet:", *failures, again])
 
@@ -194,9 +194,8 @@ class _Tester:
             return ReadinessCheck(False, f"{name} fails on {place}: {error}")
         for chip in find_accelerators(Path("/"), {}, {backend.name: [device]}, {}):
             if chip.ways and chip.obstacle:
-                return ReadinessCheck(
-                    False, f"{name} needs {place}: {chip.obstacle}; {chip.remedy}"
-                )
+                cause = f"{chip.obstacle}; {chip.remedy}"
+                return ReadinessCheck(False, f"{name} needs {place}: {cause}")
         if hasattr(backend, "doubt_about") and (doubt := backend.doubt_about(device)):
             return ReadinessCheck(False, f"{name} needs {place}: {error}; {doubt}")
         return ReadinessCheck(
