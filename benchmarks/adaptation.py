@@ -18,11 +18,17 @@ import av
 import cv2
 import numpy as np
 
-from edgesdk.history.adaptation import PictureLabeller, SeenPicture, _overlaps, examine, teacher_of
+from edgesdk.history.tuning.adaptation import (
+    PictureLabeller,
+    SeenPicture,
+    _overlaps,
+    examine,
+    teacher_of,
+)
 from edgesdk.models import ModelRegistry
 from edgesdk.models.score_head import LabelledPicture, average_precision
-from edgesdk.runtime.model_session import ModelLoader
-from edgesdk.runtime.score_heads import AdaptedModel
+from edgesdk.runtime.models.session import ModelLoader
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel
 
 # Light, degrees, size.
 CAMERAS = {

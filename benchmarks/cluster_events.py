@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from edgesdk.cluster.pki_authority import Authority
+    from edgesdk.cluster.pki.authority import Authority
     from edgesdk.testing.lan import Lan
 
 PORT = 7440
@@ -186,7 +186,7 @@ def run_noted(folder: Path) -> None:
     from edgesdk.balance import CancelGroup, DropGroup, RunLocally, SendGroup
     from edgesdk.cli.agent import run_agent
     from edgesdk.cluster.member import Member
-    from edgesdk.cluster.offload import OffloadClient
+    from edgesdk.cluster.offload.client import OffloadClient
 
     notes = os.open(folder / "events", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
@@ -236,7 +236,7 @@ class Scene:
     """The node that asks, *busy*, and its two peers; a context manager that leaves no process."""
 
     def __init__(self, folder: Path, lan: Lan) -> None:
-        from edgesdk.cluster.pki_authority import Authority
+        from edgesdk.cluster.pki.authority import Authority
         from edgesdk.testing.models import onnx_cnn
 
         (folder / "tiny.onnx").write_bytes(onnx_cnn(dtype="uint8"))

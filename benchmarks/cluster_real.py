@@ -35,7 +35,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.sim.report import run_balancer
 from edgesdk.sim.trace import write_trace
 from edgesdk.sim.workload import Workload, case, draw
@@ -209,14 +209,12 @@ def noise(height: int, width: int) -> Any:
 
 def sized(wanted: int) -> tuple[int, int]:
     """Height and width of a picture of noise that weighs *wanted* bytes on the wire."""
-    from edgesdk.cluster import codec_pictures
+    from edgesdk.cluster.transport import group_format
 
     width = 64
     while True:
         height = width * 3 // 4
-        _, parts = codec_pictures.encode_pictures(
-            [noise(height, width)], codec_pictures.DEFAULT_CODEC
-        )
+        _, parts = group_format.encode_pictures([noise(height, width)], group_format.DEFAULT_CODEC)
         if len(parts[0]) >= wanted:
             return height, width
         width += 4

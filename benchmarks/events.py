@@ -33,11 +33,11 @@ import httpx
 import numpy as np
 from playwright.sync_api import Page, sync_playwright
 
-from edgesdk.capture.recording_files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
-from edgesdk.history.archive import HOUR_NS, SECOND, Archive
-from edgesdk.history.packing import pack_hour
-from edgesdk.history.result_worker import refresh_hour
-from edgesdk.records import CaptureTime, Provenance, ResultRecord, StageTimes, encode_line
+from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
+from edgesdk.history.events.result_worker import refresh_hour
+from edgesdk.history.sql.packing import pack_hour
+from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive
+from edgesdk.support.records import CaptureTime, Provenance, ResultRecord, StageTimes, encode_line
 
 STEP_NS = SECOND // 5
 SEGMENT_FRAMES, VIDEO_FPS = 500, 25

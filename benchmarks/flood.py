@@ -23,10 +23,10 @@ from typing import Any
 
 from transport import resident
 
-from edgesdk.cluster.codec_pictures import EncodedPicture, GroupHeader
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.transport import CallFailure, IncomingGroup, Reply, Transport
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import CallFailure, IncomingGroup, Reply, Transport
+from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
 from edgesdk.testing.lan import Lan
 
 PORT = 7440

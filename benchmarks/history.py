@@ -32,18 +32,18 @@ import msgspec
 import numpy as np
 
 from edgesdk.capture import CaptureSupervisor, parse_source
-from edgesdk.capture.recorder import hour_folder, video_name
-from edgesdk.capture.recording_reader import SELECTED_ROW
+from edgesdk.capture.readers.recordings import SELECTED_ROW
+from edgesdk.capture.recording.recorder import hour_folder, video_name
 from edgesdk.config import ApplicationConfig, Config
 from edgesdk.core.ring import RingMissing, RingReader
 from edgesdk.errors import CaptureError
-from edgesdk.history.archive import Archive
-from edgesdk.history.fill import FillRequest, FillServer
-from edgesdk.history.helpers import Helpers
-from edgesdk.history.packing import pack_hour
-from edgesdk.history.pictures import pixels_of
-from edgesdk.history.query import ask
-from edgesdk.history.result_worker import refresh_hour
+from edgesdk.history.events.result_worker import refresh_hour
+from edgesdk.history.replay.segment_offload import Helpers
+from edgesdk.history.replay.segment_server import FillRequest, FillServer
+from edgesdk.history.sql.packing import pack_hour
+from edgesdk.history.sql.query import ask
+from edgesdk.history.store.archive import Archive
+from edgesdk.history.video.frames import pixels_of
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.shm_cleanup import shm_name

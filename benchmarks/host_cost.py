@@ -30,8 +30,8 @@ import psutil
 import serve as pool_benchmark
 import tomlkit
 
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.listen import free_port
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.support.listen import free_port
 
 _LIBC = ctypes.CDLL(None)
 EDGESDK = [sys.executable, "-m", "edgesdk"]

@@ -10,7 +10,7 @@ import av
 import numpy as np
 from onnx.helper import make_node
 
-from edgesdk.capture.synthetic import scene
+from edgesdk.capture.readers.synthetic import scene
 from edgesdk.testing.models import onnx_file
 
 SIDE = 320

@@ -19,8 +19,8 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from edgesdk.identity.directory import SECOND, CameraIdentities, IdentityDirectory
-from edgesdk.identity.travel import TravelTimes
+from edgesdk.graph.identity.directory import SECOND, CameraIdentities, IdentityDirectory
+from edgesdk.graph.identity.travel import TravelTimes
 from edgesdk.inference import discover, open_session
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.codec import Codec

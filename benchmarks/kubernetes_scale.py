@@ -30,14 +30,14 @@ import httpx2
 from lightkube import ApiError, Client, KubeConfig
 from lightkube.resources.core_v1 import Pod
 
+from edgesdk.fleet.control.budget import Account
+from edgesdk.fleet.control.fleet import FleetController
+from edgesdk.fleet.control.manager import manage_fleet, release_machines
+from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.fleet.providers.kubernetes.objects import FLEET_LABEL, KubernetesSettings, pod_shapes
+from edgesdk.fleet.providers.kubernetes.provider import KubernetesJobs
 from edgesdk.planner import Plan, Problem, solve
 from edgesdk.planner.cam2 import builtin_scenarios, scenario_problem
-from edgesdk.provision.budget import Account
-from edgesdk.provision.fleet import FleetController
-from edgesdk.provision.fleet_observer import ManagedStream
-from edgesdk.provision.kubernetes import KubernetesJobs
-from edgesdk.provision.kubernetes_objects import FLEET_LABEL, KubernetesSettings, pod_shapes
-from edgesdk.provision.manager import manage_fleet, release_machines
 
 CHECKS = 5
 PER_MACHINE = ("apply CPU ms", "check CPU ms", "stop CPU ms", "memory kB", "API requests")

@@ -30,15 +30,15 @@ from pathlib import Path
 import numpy as np
 from transport import RawSocket, echo
 
-from edgesdk.cluster.codec_pictures import (
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import CallFailure, IncomingGroup, Reply, Transport
+from edgesdk.cluster.transport.group_format import (
     DEFAULT_CODEC,
     GroupHeader,
     decode_pictures,
     encode_pictures,
 )
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.transport import CallFailure, IncomingGroup, Reply, Transport
 from edgesdk.models.wire import pack_values, unpack_values
 from edgesdk.values import Detections
 

@@ -23,14 +23,14 @@ import cv2
 import numpy as np
 from playwright.sync_api import sync_playwright
 
-from edgesdk.portal.accounts import GUEST, Accounts
-from edgesdk.portal.api import Portal
-from edgesdk.portal.app import make_portal_app
-from edgesdk.portal.camera_list import read_camera_list
-from edgesdk.portal.cameras import Cameras
-from edgesdk.portal.database import Database
-from edgesdk.portal.programs import Programs
-from edgesdk.web.server import HttpServer
+from edgesdk.fleet.portal.accounts import GUEST, Accounts
+from edgesdk.fleet.portal.api import Portal
+from edgesdk.fleet.portal.app import make_portal_app
+from edgesdk.fleet.portal.cameras.store import Cameras
+from edgesdk.fleet.portal.database import Database
+from edgesdk.fleet.portal.lists.reader import read_camera_list
+from edgesdk.fleet.portal.programs import Programs
+from edgesdk.support.web.server import HttpServer
 
 WATCH = """
 window.shown = new Promise((resolve) => {

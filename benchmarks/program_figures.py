@@ -18,11 +18,11 @@ from typing import Any
 
 import matplotlib as mpl
 
-from edgesdk.demo.scenes import SCENES, film
+from edgesdk.fleet.profiling import Profiler
+from edgesdk.fleet.profiling.profile import Prediction, Profile
 from edgesdk.models import ModelRegistry
+from edgesdk.node.demo.scenes import SCENES, film
 from edgesdk.planner.cam2 import Scenarios, builtin_scenarios
-from edgesdk.profiling import Profiler
-from edgesdk.profiling.profile import Prediction, Profile
 
 mpl.use("svg")
 mpl.rcParams.update({"svg.hashsalt": "edgesdk", "font.size": 9, "axes.grid": True})

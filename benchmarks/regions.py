@@ -29,9 +29,9 @@ import av
 import numpy as np
 
 import edgesdk as edge
-from edgesdk.listen import free_port
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
+from edgesdk.support.listen import free_port
 
 SIZES = {"1080p": (1920, 1080), "4K": (3840, 2160)}
 FPS, FRAMES, WARM_UP = 10, 70, 20

@@ -26,7 +26,7 @@ def run_node(folder: Path, number: int, start_ns: int, dilate: float) -> None:
 
     from edgesdk.balance import Settings
     from edgesdk.cluster.member import Member
-    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.config import (
         ClusterConfig,
         Config,
@@ -37,8 +37,8 @@ def run_node(folder: Path, number: int, start_ns: int, dilate: float) -> None:
     )
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime import Node
-    from edgesdk.runtime.model_session import KnownModel
-    from edgesdk.runtime.request import ImageRegion, Outcome, Request, Terms
+    from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request, Terms
+    from edgesdk.runtime.models.session import KnownModel
     from edgesdk.sim.hardware import MODELS
 
     with (folder / "trace.jsonl").open() as file:

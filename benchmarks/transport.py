@@ -33,11 +33,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from edgesdk.cluster.codec_pictures import EncodedPicture, GroupHeader
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.tls import client_context, server_context
-from edgesdk.cluster.transport import Peer, Reply, Transport
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import Peer, Reply, Transport
+from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.tls import client_context, server_context
 from edgesdk.testing.lan import Lan, lan_possible
 
 SECOND = 1_000_000_000

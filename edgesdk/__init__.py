@@ -18,10 +18,13 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.support import aliases as _aliases
+
 __version__ = "0.1.0"
 
+_aliases.install()
+
 if TYPE_CHECKING:
-    from edgesdk.assembly import RunningNode, check_node, start_node
     from edgesdk.errors import EdgeError, GraphError
     from edgesdk.graph import (
         Application,
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
         load_application,
         operator,
     )
+    from edgesdk.node import RunningNode, check_node, start_node
     from edgesdk.values import (
         Classification,
         Detections,
@@ -87,7 +91,7 @@ __all__ = [
 ]
 
 _HOMES = {
-    "edgesdk.assembly": ("RunningNode", "check_node", "start_node"),
+    "edgesdk.node": ("RunningNode", "check_node", "start_node"),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (
         *("Classification", "Detections", "Embedding", "Measurement", "Picture", "RawOutputs"),
@@ -97,9 +101,13 @@ _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
 
 
 def __getattr__(name: str) -> Any:
+    if _aliases.new_paths(f"edgesdk.{name}"):
+        return importlib.import_module(f"edgesdk.{name}")
     if name not in __all__ or name == "Plan":
         # Not `from edgesdk import`, which would ask this function.
-        return importlib.import_module("edgesdk.deprecated").module_attribute(__name__, name)
+        return importlib.import_module("edgesdk.support.deprecated").module_attribute(
+            __name__, name
+        )
     value = getattr(importlib.import_module(_HOME_OF.get(name, "edgesdk.graph")), name)
     globals()[name] = value
     return value

@@ -17,20 +17,20 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.config_checks import check_config, config_warnings
-from edgesdk.durations import (
+from edgesdk.errors import ConfigError, UsageError
+from edgesdk.support.durations import (
     DURATION_FORM,
     SIZE_FORM,
     SPACE_FORM,
     format_duration,
     parse_duration,
 )
-from edgesdk.errors import ConfigError, UsageError
-from edgesdk.listen import (
+from edgesdk.support.listen import (
     OPEN_LISTEN_FORM,
     parse_listen,
 )
-from edgesdk.toml import read_text
-from edgesdk.toml.structs import read_struct
+from edgesdk.support.toml import read_text
+from edgesdk.support.toml.structs import read_struct
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class Duration(int):
 
 
 class ListenAddress(str):
-    """``HOST:PORT`` on loopback, parsed by ``edgesdk.listen.parse_listen``."""
+    """``HOST:PORT`` on loopback, parsed by ``edgesdk.support.listen.parse_listen``."""
 
 
 def _text(description: str, most: int = 4096, pattern: str | None = None) -> Meta:

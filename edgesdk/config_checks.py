@@ -5,16 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from edgesdk.durations import SIZE_FORM, SPACE_FORM, format_duration, parse_size, parse_space
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.listen import (
+from edgesdk.support.durations import (
+    SIZE_FORM,
+    SPACE_FORM,
+    format_duration,
+    parse_size,
+    parse_space,
+)
+from edgesdk.support.listen import (
     MEMBER_LISTEN_FORM,
     OPEN_LISTEN_FORM,
     parse_member_listen,
     parse_open_listen,
 )
-from edgesdk.toml.places import KeyPath
-from edgesdk.toml.structs import Mistakes, nearest
+from edgesdk.support.toml.places import KeyPath
+from edgesdk.support.toml.structs import Mistakes, nearest
 
 if TYPE_CHECKING:
     from edgesdk.config import Config, ResultsConfig, WebConfig

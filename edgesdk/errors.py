@@ -379,7 +379,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
     def __getattr__(name: str) -> object:
         if name == "__path__":  # requested by each ``from edgesdk.errors import``
             raise AttributeError(name)
-        from edgesdk import deprecated  # imported late, to keep every command's start fast
+        from edgesdk.support import deprecated  # imported late, to keep every command's start fast
 
         if name != "CacheInvalid":
             return deprecated.module_attribute(__name__, name)

@@ -3,12 +3,12 @@
 import subprocess
 import sys
 
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 
 # The first choice is always the port that is given as an argument.
 UNLUCKY = """
 import secrets, sys
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 end = int(open("/proc/sys/net/ipv4/ip_local_port_range").read().split()[0])
 first = [int(sys.argv[1]) - (end if end > 4096 else 32768) // 2]
 randbelow = secrets.randbelow

@@ -1,6 +1,7 @@
-"""The house: arrows run one way, imports are cheap, nothing is installed at the top by accident."""
+"""The layout: imports point downwards, folders stay small, and importing edgesdk is cheap."""
 
 import ast
+import collections
 import functools
 import graphlib
 import importlib.metadata
@@ -13,223 +14,195 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 
-# What each part may import of edgesdk.
-BASE = {"errors", "values", "redaction", "records", "core"}
-BASE |= {"durations", "files", "spreadsheet", "toml"}  # these know of nothing
-BASE |= {"child", "deprecated", "private_keys", "stores", "verbs"}
-SURFACES = {"cli", "schemas", "__init__", "__main__"}  # these may import all
+# The layers that each layer may import. A module belongs to the layer with the longest matching
+# prefix, so "node" excludes "node.web".
+BASE = {"errors", "values", "core", "support"}
+RUNTIME = BASE | {"capture", "config", "graph", "inference", "models", "runtime"}
+FLEET = RUNTIME | {"cluster", "fleet", "node.host", "planner", "sinks"}
 ALLOWED = {
-    "deprecated": set(),
-    "child": {"errors"},
-    "errors": {"deprecated"},
-    "stores": {"errors", "files"},
+    "errors": {"support"},
     "values": set(),
-    "redaction": set(),
-    "durations": set(),
-    "files": set(),
-    "spreadsheet": set(),
-    "verbs": set(),
-    "private_keys": set(),
-    "toml": {"errors", "redaction"},
-    "records": {"errors", "redaction"},
-    "log": {"redaction"},
-    "listen": {"errors"},
-    "sensors": set(),
-    "snapshot": {"records", "values"},
-    "config": BASE | {"config_checks", "listen"},
-    "config_checks": BASE | {"capture", "listen"},
-    "core": {"deprecated", "errors", "values"},
-    "capture": BASE,
-    "models": BASE | {"inference"},
-    "inference": BASE,
-    "identity": set(),
-    "graph": BASE | {"identity", "models"},
-    "sinks": BASE,
-    "programs": BASE | {"graph"},
+    "support": {"errors", "values"},
+    "support.web": BASE,
+    "core": {"errors", "values", "support"},
+    "config": BASE | {"capture"},
     "camera": BASE,
-    "isolation": BASE | {"capture", "config", "graph", "inference", "sinks", "snapshot"},
-    "scripts": BASE | {"camera", "capture", "graph", "inference"},
+    "capture": BASE,
+    "inference": BASE,
+    "models": BASE | {"inference"},
     "backends": BASE | {"inference", "models"},
-    "runtime": BASE
-    | {"balance", "capture", "models", "inference", "graph", "sinks", "config", "log", "snapshot"}
-    | {"identity", "isolation"},
-    "web": BASE | {"snapshot", "listen", "sensors"},
-    "balance": {"errors", "core"},
-    "planner": BASE,
-    "provision": BASE
-    | {"capture", "cluster", "config", "listen", "planner", "runtime", "sinks"}
-    | {"graph", "host", "models", "profiling", "snapshot"},
-    "profiling": BASE | {"capture", "config", "graph", "inference", "models", "planner", "runtime"},
-    "sim": {"errors", "core", "balance", "planner"},
-    "cluster": BASE
-    | {"balance", "config", "graph", "identity", "inference", "listen", "models", "runtime"}
-    | {"snapshot"},
-    "integrations": BASE
-    | {"capture", "config", "graph", "models", "runtime", "snapshot"}
-    | {"cluster", "inference", "web", "sinks"},
-    "history": BASE | {"capture", "config", "graph", "isolation", "models", "runtime", "sinks"},
-    "portal": BASE
-    | {"capture", "graph", "inference", "models"}
-    | {"cluster", "planner", "programs", "provision", "scripts", "web"}
-    | {"config", "host"},
-    "host": BASE | {"config", "graph", "inference", "listen", "runtime"},
-    "deployment": BASE
-    | {"capture", "cluster", "config", "graph", "history", "models", "runtime", "snapshot"},
-    "assembly": BASE
-    | {"capture", "deployment", "diagnostics", "inference", "isolation"}
-    | {
-        "cluster",
-        "config",
-        "graph",
-        "history",
-        "integrations",
-        "models",
-        "runtime",
-        "sinks",
-        "snapshot",
-        "web",
-    },
-    "demo": BASE | {"cluster", "config", "host", "listen", "models", "runtime", "snapshot", "web"},
-    "diagnostics": BASE
-    | {"capture", "cluster", "config", "inference", "integrations", "models", "runtime"}
-    | {"snapshot"},
     "testing": BASE | {"inference"},
+    "graph.identity": {"support"},
+    "graph": BASE | {"graph.identity", "models"},
+    "programs": BASE | {"graph"},
+    "sinks": BASE,
+    "balance": {"errors", "core", "support"},
+    "planner": BASE,
+    "sim": {"errors", "core", "support", "balance", "planner"},
+    "runtime.isolation": BASE | {"capture", "config", "graph", "inference", "sinks"},
+    "runtime.scripts": BASE | {"camera", "capture", "graph", "inference"},
+    "runtime": RUNTIME | {"balance", "graph.identity", "runtime.isolation", "sinks"},
+    "cluster": RUNTIME - {"capture"} | {"balance", "graph.identity"},
+    "history": RUNTIME | {"runtime.isolation", "sinks"},
+    "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
+    "deployment": RUNTIME | {"cluster", "history"},
+    "node.web": BASE | {"support.web"},
+    "node.host": RUNTIME,
+    "node.diagnostics": RUNTIME | {"cluster", "integrations"},
+    "node.demo": RUNTIME | {"cluster", "node.host", "support.web"},
+    "node": RUNTIME
+    | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
+    | {"node.diagnostics", "node.web", "support.web"},
+    "fleet.profiling": RUNTIME | {"planner"},
+    "fleet.providers": FLEET,
+    "fleet": FLEET | {"fleet.profiling", "fleet.providers"},
+    "fleet.portal": FLEET | {"fleet.providers", "programs", "runtime.scripts", "support.web"},
 }
+ENTRY_POINTS = {"cli", "__init__", "__main__"}  # these may import every layer
 HEAVY = ("av", "cv2", "openvino", "onnxruntime", "ai_edge_litert", "starlette", "uvicorn", "typer")
+
+# Layers that a file names in a string although it may not import them, each with its reason.
+NAMED_ON_PURPOSE = {
+    # A script is an application too, and its sandbox is built on the graph.
+    "graph.application": {"camera", "runtime.scripts"},
+    # Plug-ins: the built-in backends are loaded by name, like those of other packages.
+    "inference.discovery": {"backends"},
+    # Names of loggers, not imports.
+    "support.log": {"cluster", "integrations", "models", "node.web"},
+    # Recognises the command line of a job that release 9540f5f started; never runs it.
+    "node.host.process": {"cli"},
+}
+
+
+def module_name(file: Path) -> str:
+    """Returns the dotted name of *file* below edgesdk."""
+    name = ".".join(file.relative_to(ROOT).with_suffix("").parts)
+    return name.removeprefix("edgesdk.").removesuffix(".__init__")
+
+
+FILES = {
+    module_name(file): file
+    for folder in ("edgesdk", "backends")
+    for file in sorted((ROOT / folder).rglob("*.py"))
+}
+
+
+def layer_of(module: str) -> str | None:
+    """Returns None for a name that is in no layer, such as ``__version__``."""
+    while module and module not in ALLOWED.keys() | ENTRY_POINTS:
+        module = module.rpartition(".")[0]
+    return module or None
+
+
+def modules_of(layer: str) -> list[str]:
+    return [module for module in FILES if layer_of(module) == layer]
 
 
 @functools.cache
-def parsed(file: Path) -> ast.Module:
-    """The file's syntax tree, type-checking blocks left out."""
-    tree = ast.parse(file.read_text(encoding="utf-8"))
+def syntax_tree(module: str) -> ast.Module:
+    """Returns the module's syntax tree without its type-checking blocks."""
+    tree = ast.parse(FILES[module].read_text(encoding="utf-8"))
     for node in ast.walk(tree):
         if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             node.body = []
     return tree
 
 
-def modules_imported_by(file: Path) -> set[str]:
-    """The parts of edgesdk that a file imports at any depth."""
+@functools.cache
+def imports_of(module: str, *, at_load: bool = False) -> set[str]:
+    """Returns the modules of edgesdk that *module* imports; with *at_load*, not in functions."""
+    tree = syntax_tree(module)
     names = set()
-    for node in ast.walk(parsed(file)):
+    for node in tree.body if at_load else ast.walk(tree):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            names.add(node.module)
-            if node.module == "edgesdk":
-                names |= {f"edgesdk.{alias.name}" for alias in node.names}
-    return {name.split(".")[1] for name in names if name.startswith("edgesdk.")}
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            for alias in node.names:
+                submodule = f"{node.module}.{alias.name}"
+                is_module = submodule.removeprefix("edgesdk.") in FILES
+                names.add(submodule if is_module else node.module)
+    return {name.removeprefix("edgesdk.") for name in names if name.startswith("edgesdk.")}
 
 
-def parts() -> set[str]:
-    """The packages and modules right below edgesdk."""
-    top = (ROOT / "edgesdk").iterdir()
-    found = {p.stem for p in top if p.suffix == ".py" or (p / "__init__.py").exists()}
-    return found | {"backends"}
-
-
-def files_of(part: str) -> list[Path]:
-    folder = ROOT / "backends" if part == "backends" else ROOT / "edgesdk" / part
-    return sorted(folder.rglob("*.py")) or [folder.with_suffix(".py")]
-
-
-def test_each_part_has_its_place() -> None:
-    assert parts() == ALLOWED.keys() | SURFACES
-
-
-@pytest.mark.parametrize("part", sorted(ALLOWED))
-def test_imports_follow_the_arrows(part: str) -> None:
-    files = files_of(part)
-    known = parts()
-    wrong = {
-        f"{file.relative_to(ROOT)} imports edgesdk.{name}"
-        for file in files
-        for name in modules_imported_by(file) & known
-        if name not in ALLOWED[part] | {part, "__init__"}
-    }
-    assert not wrong
-
-
-# Modules that a part names in a string although it may not import them, each with its reason.
-NAMED_ON_PURPOSE = {
-    # A script is an application too, and its sandbox is built on the graph.
-    "edgesdk/graph/application.py": {"camera", "scripts"},
-    # Plug-ins: the built-in backends are loaded by name, like those of other packages.
-    "edgesdk/inference/discovery.py": {"backends"},
-    # Names of loggers, not imports.
-    "edgesdk/log.py": {"cluster", "integrations", "models", "web"},
-    # Recognises the command line of a job that release 9540f5f started; never runs it.
-    "edgesdk/host/process.py": {"cli"},
-}
-
-
-def modules_named_by(file: Path) -> set[str]:
-    """The parts of edgesdk in a file's strings: dynamic imports and subprocess commands."""
-    nodes = list(ast.walk(parsed(file)))
+def layers_named_by(module: str) -> set[str]:
+    """Returns the layers in a module's strings: dynamic imports and subprocess commands."""
+    nodes = list(ast.walk(syntax_tree(module)))
     docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
-    texts = [
-        node.value.decode("latin-1") if isinstance(node.value, bytes) else node.value
-        for node in nodes
-        if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes)
-        if id(node) not in docstrings
+    layers = set()
+    for node in nodes:
+        if not isinstance(node, ast.Constant) or id(node) in docstrings:
+            continue
+        text = node.value.decode("latin-1") if isinstance(node.value, bytes) else str(node.value)
+        for name in re.findall(r"(?:^|\bfrom |\bimport |-m )edgesdk\.([\w.]+)", text):
+            layers.add(layer_of(name))
+    return layers - {None}
+
+
+def test_each_module_is_in_a_layer() -> None:
+    assert [module for module in FILES if layer_of(module) is None] == []
+    assert [layer for layer in ALLOWED if not modules_of(layer)] == []
+
+
+def test_the_package_has_at_most_24_top_level_entries() -> None:
+    entries = {module.partition(".")[0] for module in FILES}
+    assert len(entries - {"__init__", "__main__", "backends"}) <= 24
+
+
+def test_a_folder_has_at_most_20_modules() -> None:
+    counts = collections.Counter(file.parent for file in FILES.values() if file.stem != "__init__")
+    assert [folder for folder, n in counts.items() if n > 20 and folder.name != "cli"] == []
+
+
+@pytest.mark.parametrize("layer", sorted(ALLOWED))
+def test_imports_point_downwards(layer: str) -> None:
+    forbidden = [
+        f"{module} imports {imported}"
+        for module in modules_of(layer)
+        for imported in imports_of(module)
+        if layer_of(imported) not in ALLOWED[layer] | {layer}
     ]
-    pattern = r"(?:^|\bfrom |\bimport |-m )edgesdk\.(\w+)"
-    return {name for text in texts for name in re.findall(pattern, text)}
+    assert forbidden == []
 
 
-def test_modules_named_in_strings_follow_the_arrows() -> None:
-    known, wrong = parts(), {}
-    for part in ALLOWED.keys() - {"deprecated"}:  # its tables name every replacement
-        for file in files_of(part):
-            if names := (modules_named_by(file) & known) - ALLOWED[part] - {part}:
-                wrong[str(file.relative_to(ROOT))] = names
-    assert wrong == NAMED_ON_PURPOSE
+def test_modules_named_in_strings_point_downwards() -> None:
+    forbidden = {}
+    for layer, allowed in ALLOWED.items():
+        for module in modules_of(layer):
+            if layers := layers_named_by(module) - allowed - {layer}:
+                forbidden[module] = layers
+    del forbidden["support.deprecated"]  # its table names every replacement
+    assert forbidden == NAMED_ON_PURPOSE
 
 
-def test_the_command_line_has_no_import_cycles() -> None:
-    graph: dict[str, set[str]] = {}
-    for file in files_of("cli"):
-        found = graph.setdefault(f"edgesdk.cli.{file.stem}", set())
-        for node in ast.walk(parsed(file)):
-            if isinstance(node, ast.ImportFrom) and node.module:
-                found |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
+def test_nothing_imports_a_former_path() -> None:
+    for module in FILES:
+        assert imports_of(module) - FILES.keys() <= {"core._native"}, module
+
+
+@pytest.mark.parametrize("package", ["cli", "cluster", "fleet", "history", "models", "runtime"])
+def test_a_package_has_no_import_cycles(package: str) -> None:
+    graph = {module: imports_of(module) for module in FILES if module.startswith(f"{package}.")}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which lists the cycle
 
 
-def test_no_public_class_name_stands_twice() -> None:
-    homes: dict[str, list[str]] = {}
-    for part in parts():
-        for file in files_of(part):
-            for node in parsed(file).body:
-                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                    homes.setdefault(node.name, []).append(str(file.relative_to(ROOT)))
-    assert {name: files for name, files in homes.items() if len(files) > 1} == {}
+def test_public_class_names_are_unique() -> None:
+    homes = collections.defaultdict(list)
+    for module in FILES:
+        for node in syntax_tree(module).body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                homes[node.name].append(module)
+    assert {name: modules for name, modules in homes.items() if len(modules) > 1} == {}
 
 
-@pytest.mark.parametrize("part", sorted(ALLOWED))
-def test_to_follow_an_import_takes_eight_files_at_most(part: str) -> None:
-    modules = {file: imports_within(part, file) for file in files_of(part)}
+@pytest.mark.parametrize("layer", sorted(ALLOWED))
+def test_an_import_chain_within_a_layer_has_at_most_eight_files(layer: str) -> None:
+    members = {module for module in modules_of(layer) if FILES[module].stem != "__init__"}
 
-    def depth(file: Path, above: tuple[Path, ...] = ()) -> int:
-        if file in above:
-            return 0
-        below = [depth(other, (*above, file)) for other in modules[file]]
-        return 1 + max(below, default=0)
+    @functools.cache
+    def depth(module: str) -> int:
+        return 1 + max(map(depth, imports_of(module, at_load=True) & members), default=0)
 
-    assert max(map(depth, modules)) <= 8
-
-
-def imports_within(part: str, file: Path) -> list[Path]:
-    """The files of the same part that *file* imports when it is loaded."""
-    found = []
-    for node in parsed(file).body:
-        if isinstance(node, ast.ImportFrom) and node.module:
-            names = [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
-            for name in names:
-                other = ROOT / Path(*name.split(".")).with_suffix(".py")
-                if name.startswith(f"edgesdk.{part}.") and other.is_file():
-                    found.append(other)
-    return found
+    assert max(map(depth, modules_of(layer))) <= 8
 
 
 def test_importing_edgesdk_loads_no_heavy_library() -> None:

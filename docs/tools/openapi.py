@@ -15,10 +15,10 @@ from unittest.mock import MagicMock
 import msgspec
 
 from edgesdk import __version__
+from edgesdk.fleet.portal.api import ROUTES
+from edgesdk.fleet.portal.app import make_portal_app
 from edgesdk.integrations.codeproject import make_codeproject_app
-from edgesdk.portal.api import ROUTES
-from edgesdk.portal.app import make_portal_app
-from edgesdk.web.app import make_app
+from edgesdk.node.web.app import make_app
 
 _BEARER = {"token": {"type": "http", "scheme": "bearer"}}
 _PARAMETER = re.compile(r"\{(\w+)(:int)?\}")

@@ -30,9 +30,9 @@ from onnx import helper
 from rich.console import Console
 
 from edgesdk.cli.top import pool_table
-from edgesdk.integrations.frigate_models import FrigateModels, InputForm
+from edgesdk.integrations.frigate.models import FrigateModels, InputForm
 from edgesdk.models import ModelRegistry
-from edgesdk.snapshot import PoolDocument, PoolView
+from edgesdk.support.snapshot import PoolDocument, PoolView
 from edgesdk.testing.lan import Lan
 from edgesdk.testing.models import onnx_file
 

@@ -35,11 +35,11 @@ _START = (
 )
 # Each reader's imports, including lazy ones. GStreamer is excluded because it starts threads.
 _MODULES = {
-    "http": ("edgesdk.capture.http_reader", "httpcore", "av"),
-    "synthetic": ("edgesdk.capture.synthetic",),
+    "http": ("edgesdk.capture.readers.http", "httpcore", "av"),
+    "synthetic": ("edgesdk.capture.readers.synthetic",),
     "gst": (),
 }
-_USUAL = ("edgesdk.capture.ffmpeg_reader", "av")
+_USUAL = ("edgesdk.capture.readers.ffmpeg", "av")
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
 
 

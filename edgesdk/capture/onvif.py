@@ -20,8 +20,8 @@ from xml.sax.saxutils import escape
 
 import httpx
 
-from edgesdk.capture.login import CameraLogin
-from edgesdk.redaction import split_url
+from edgesdk.capture.authentication import CameraLogin
+from edgesdk.support.redaction import split_url
 
 __all__ = ["OnvifCamera", "OnvifStream", "ask_onvif", "ask_onvif_service", "read_xml"]
 

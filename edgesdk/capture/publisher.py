@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
-from edgesdk.capture.picture import SPARE_BYTES, DecodedPicture, luma_row_bytes, row_bytes
-from edgesdk.capture.recorder import Recorder
+from edgesdk.capture.frames import SPARE_BYTES, DecodedPicture, luma_row_bytes, row_bytes
+from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.status import CameraState, WorkerConfig
 from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter

@@ -13,9 +13,9 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
-from edgesdk.durations import parse_duration
 from edgesdk.errors import CaptureError, UsageError
-from edgesdk.redaction import HIDDEN, credentials, redact, split_url
+from edgesdk.support.durations import parse_duration
+from edgesdk.support.redaction import HIDDEN, credentials, redact, split_url
 
 __all__ = ["Kind", "Source", "parse_source"]
 

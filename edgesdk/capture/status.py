@@ -6,9 +6,9 @@ from enum import Enum
 
 import msgspec
 
-from edgesdk import deprecated
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.source import Source
+from edgesdk.support import deprecated
 
 __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
 

@@ -22,15 +22,15 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.clock import Backoff, MediaTime
-from edgesdk.capture.picture import CameraRefusal, DecodedPicture, Reader, Silent
+from edgesdk.capture.frames import CameraRefusal, DecodedPicture, Reader, Silent
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
-from edgesdk.capture.recorder import Recorder
+from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError
-from edgesdk.redaction import split_url
+from edgesdk.support.redaction import split_url
 
 CONFIG_BYTES_MAX = 1 << 20
 SECOND = 1_000_000_000
@@ -117,18 +117,18 @@ def open_reader(
 
     *recorder* records the stream, except for unencoded sources (raw V4L2, GStreamer, synthetic).
     With *copy*, video is only recorded and not decoded. For *qp* and *defer*, see
-    :class:`~edgesdk.capture.ffmpeg_reader.FFmpegReader`.
+    :class:`~edgesdk.capture.readers.ffmpeg.FFmpegReader`.
 
     Raises:
         CaptureError: the source cannot be opened. CameraRefusal and Silent are more specific.
     """
     if source.kind is Kind.SYNTHETIC:
-        from edgesdk.capture.synthetic import SyntheticReader
+        from edgesdk.capture.readers.synthetic import SyntheticReader
 
         return SyntheticReader(source)
     no_pictures: CaptureError | None = None
     if source.kind is Kind.HTTP:
-        from edgesdk.capture.http_reader import HttpReader, NotJpeg
+        from edgesdk.capture.readers.http import HttpReader, NotJpeg
 
         try:
             return HttpReader(source, sleep, recorder)
@@ -137,14 +137,14 @@ def open_reader(
                 raise  # a playlist leads anywhere
             no_pictures = error
     if source.kind is Kind.RECORDING:
-        from edgesdk.capture.recording_reader import RecordingReader
+        from edgesdk.capture.readers.recordings import RecordingReader
 
         return RecordingReader(source)
     if source.kind is Kind.GST:
-        from edgesdk.capture.gstreamer_reader import open_pipeline
+        from edgesdk.capture.readers.gstreamer import open_pipeline
 
         return open_pipeline(source)
-    from edgesdk.capture.ffmpeg_reader import FFmpegReader
+    from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
     if not source.private:
         refuse_private(split_url(source.location).hostname)

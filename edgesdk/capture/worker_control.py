@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.demand import FrameDemand
-from edgesdk.capture.picture import Reader
+from edgesdk.capture.frames import Reader
 from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
 
 __all__ = ["WorkerControl", "WorkerStopped"]

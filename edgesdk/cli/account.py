@@ -33,9 +33,9 @@ def account_command(
     Example:
       edgesdk account anna --config node.toml
     """
-    from edgesdk.host.settings import run_settings
+    from edgesdk.node.host.settings import run_settings
+    from edgesdk.node.web.node_accounts import existing_accounts
     from edgesdk.runtime.node_spec import state_directory
-    from edgesdk.web.node_accounts import existing_accounts
 
     if remove and name is None:
         raise UsageError("--remove needs the account's NAME")

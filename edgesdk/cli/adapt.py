@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from edgesdk import deprecated
 from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Until
 from edgesdk.errors import UsageError
-from edgesdk.records import print_line
+from edgesdk.support import aliases
+from edgesdk.support.records import print_line
 
 __all__ = ["adapt"]
 
@@ -58,8 +58,8 @@ def adapt(
       edgesdk models adapt yolox-nano --camera yard --from 7d
     """
     from edgesdk.cli.display import progress_display
-    from edgesdk.history.adapt_model import adapt_model
-    from edgesdk.host.settings import run_settings
+    from edgesdk.history.tuning.adapt_model import adapt_model
+    from edgesdk.node.host.settings import run_settings
 
     if pictures < 10:
         raise UsageError(f"--pictures is {pictures}; expected 10 or more")
@@ -99,4 +99,4 @@ _WORDS = {
 }
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edgesdk import deprecated
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.cli.options import Json, ResultsFile, Verbose, duration_option
-from edgesdk.host.notify import ServiceManager
-from edgesdk.host.status import publish_status
+from edgesdk.node.host.notify import ServiceManager
+from edgesdk.node.host.status import publish_status
+from edgesdk.support import aliases
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from edgesdk.assembly import RunningNode
-    from edgesdk.records import RunSummary
+    from edgesdk.node import RunningNode
     from edgesdk.runtime.agent import Agent
+    from edgesdk.support.records import RunSummary
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ def agent(
     if check:
         _check(config, as_json=as_json)
     elif install:
-        from edgesdk.host.service import check_installable, install_service, removal
+        from edgesdk.node.host.service import check_installable, install_service, removal
 
         check_installable()
         _check(config, as_json=False)
@@ -89,8 +89,8 @@ def agent(
 
 
 def _check(file: Path, *, as_json: bool) -> None:
-    from edgesdk.assembly import check_node
-    from edgesdk.records import print_line
+    from edgesdk.node import check_node
+    from edgesdk.support.records import print_line
 
     report = check_node(file)
     if as_json:
@@ -116,14 +116,14 @@ def run_agent(
 ) -> None:
     """Runs an agent from the file *config* until a signal stops it, then prints its summary.
 
-    for_owners: use :func:`~edgesdk.log.log_for_owners` and print no summary.
+    for_owners: use :func:`~edgesdk.support.log.log_for_owners` and print no summary.
     started: called once the agent is running.
     lease_s, drain_s: see :class:`~edgesdk.runtime.lease.ManagerLease`.
     """
     import msgspec
 
     from edgesdk.cli.interrupts import in_background
-    from edgesdk.log import log_for_owners, log_to_stderr
+    from edgesdk.support.log import log_for_owners, log_to_stderr
 
     log_to_stderr(verbose=True)
     if for_owners:
@@ -136,7 +136,7 @@ def run_agent(
     ended: RunSummary | None = None
 
     def start() -> None:
-        from edgesdk.assembly import start_node
+        from edgesdk.node import start_node
 
         made.append(start_node(config, out=out, buffer_results=False, cancel=interrupts.asked))
 
@@ -160,7 +160,7 @@ def run_agent(
     # Imported late because rich is slow to import and would delay joining the cluster.
     from edgesdk.cli.display import NOTHING, summary_lines
     from edgesdk.cli.run import check_written
-    from edgesdk.records import print_line
+    from edgesdk.support.records import print_line
 
     summary = msgspec.structs.replace(ended or NOTHING, command="agent")
     if as_json:
@@ -174,7 +174,7 @@ def run_agent(
 def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> None:
     """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP. Raises EdgeError
     if the node fails."""
-    from edgesdk.assembly.node import log_failed_reload
+    from edgesdk.node.running import log_failed_reload
 
     def reload() -> None:
         try:
@@ -211,4 +211,4 @@ def _status(running: RunningNode) -> str:
     return f"{node.pipeline_manager.cameras} cameras, {len(node.model_manager.models)} models"
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

@@ -6,14 +6,14 @@ from typing import Annotated
 
 import typer
 
-from edgesdk import deprecated
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import BackendUnavailable, UsageError
+from edgesdk.fleet.profiling.bench import BenchDocument, benchmark
 from edgesdk.inference import (
     LoadOptions,
 )
-from edgesdk.profiling.bench import BenchDocument, benchmark
-from edgesdk.records import print_line
+from edgesdk.support import aliases
+from edgesdk.support.records import print_line
 
 
 def bench(
@@ -120,4 +120,4 @@ def _show(document: BenchDocument) -> None:
     console.print(*rest, sep="\n")
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

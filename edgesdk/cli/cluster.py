@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edgesdk import deprecated
 from edgesdk.cli.display import answer
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
 from edgesdk.cluster.administration import (
@@ -22,11 +21,12 @@ from edgesdk.cluster.administration import (
     remove_member,
     status_collector,
 )
-from edgesdk.records import print_line
+from edgesdk.support import aliases, deprecated
+from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
-    from edgesdk.cluster.pki import Role
-    from edgesdk.cluster.pki_authority import Authority, IssuedBundle
+    from edgesdk.cluster.pki.authority import Authority, IssuedBundle
+    from edgesdk.cluster.pki.credentials import Role
 
 
 app = typer.Typer(
@@ -99,7 +99,7 @@ def init(
     Example:
       edgesdk cluster init site
     """
-    from edgesdk.cluster.pki_authority import Authority
+    from edgesdk.cluster.pki.authority import Authority
 
     made = Authority.create(directory, name)
     registry = made.registry
@@ -207,7 +207,7 @@ def remove(
 
 
 def _open(directory: Path | None) -> Authority:
-    from edgesdk.cluster.pki_authority import Authority, default_folder
+    from edgesdk.cluster.pki.authority import Authority, default_folder
 
     return Authority(default_folder() if directory is None else directory)
 
@@ -288,7 +288,7 @@ def top(
       edgesdk top --bundle site/operator.bundle
     """
     from edgesdk.cli import top as replacement
-    from edgesdk.cluster.pki_authority import default_folder
+    from edgesdk.cluster.pki.authority import default_folder
 
     deprecated.warn_on_command_line("edgesdk cluster top")
     # Without these, `edgesdk top` would show this machine's pool, and only once in a pipe.
@@ -296,4 +296,4 @@ def top(
     replacement.top(bundle, peer, math.inf if duration is None else duration, as_json)
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

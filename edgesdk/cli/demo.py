@@ -18,10 +18,10 @@ from edgesdk.cli.interrupts import in_background, interrupts
 from edgesdk.cli.member_table import members_table
 from edgesdk.cli.options import Json, WebAddress, duration_option
 from edgesdk.cluster.status import SilentMember
-from edgesdk.demo.cluster import Collector, DemoCluster
-from edgesdk.demo.report import draw_crowds, fresh_results, summarise_demo
-from edgesdk.demo.start import start_demo
-from edgesdk.records import (
+from edgesdk.node.demo.cluster import Collector, DemoCluster
+from edgesdk.node.demo.report import draw_crowds, fresh_results, summarise_demo
+from edgesdk.node.demo.start import start_demo
+from edgesdk.support.records import (
     DemoHalf,
     DemoSummary,
     print_line,
@@ -71,7 +71,7 @@ def demo(
       edgesdk demo --duration 40s
     """
     from edgesdk.cli.run import check_written
-    from edgesdk.host.settings import run_settings
+    from edgesdk.node.host.settings import run_settings
     from edgesdk.runtime.node_spec import cache_directory
 
     results = fresh_results(out)

@@ -12,9 +12,9 @@ from edgesdk import deployment
 from edgesdk.cli.display import print_table
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
 from edgesdk.deployment.health import WATCH_S
-from edgesdk.durations import format_size
 from edgesdk.errors import UsageError
-from edgesdk.records import print_line
+from edgesdk.support.durations import format_size
+from edgesdk.support.records import print_line
 
 Patterns = Annotated[
     list[str] | None,

@@ -18,11 +18,11 @@ from rich.table import Table
 from rich.text import Text
 
 from edgesdk.cli.interrupts import interrupts
-from edgesdk.records import CameraFrames, Check, RunSummary, print_line
-from edgesdk.snapshot import CameraView, FrameRates, NodeSnapshot
+from edgesdk.support.records import CameraFrames, Check, RunSummary, print_line
+from edgesdk.support.snapshot import CameraView, FrameRates, NodeSnapshot
 
 if TYPE_CHECKING:
-    from edgesdk.assembly import RunningNode
+    from edgesdk.node import RunningNode
 
 _REFRESH_S = 0.25
 _SAY_S = 10.0

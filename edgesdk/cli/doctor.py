@@ -8,11 +8,11 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from edgesdk import deprecated
-from edgesdk.diagnostics.camera import CameraDoctorDocument, diagnose_camera
-from edgesdk.diagnostics.machine import backend_checks, conformance_checks, examine
 from edgesdk.errors import BackendUnavailable, CaptureError, ClusterError
-from edgesdk.records import Check, encode, print_line
+from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
+from edgesdk.node.diagnostics.machine import backend_checks, conformance_checks, examine
+from edgesdk.support import aliases
+from edgesdk.support.records import Check, encode, print_line
 
 REPORT = "edgesdk-report.json"
 _LEVELS = {
@@ -171,4 +171,4 @@ def _show_camera(document: CameraDoctorDocument) -> None:
             console.print(Text(f"  {make}: {address}"))
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

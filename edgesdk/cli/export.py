@@ -38,9 +38,9 @@ def export(
     """
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.interrupts import interrupts
-    from edgesdk.cli.past import find_span
-    from edgesdk.history.export import export_clip
-    from edgesdk.host.settings import run_settings
+    from edgesdk.cli.replay import find_span
+    from edgesdk.history.video.export import export_clip
+    from edgesdk.node.host.settings import run_settings
 
     def progress(share: float) -> None:
         if interrupts.asked.is_set():

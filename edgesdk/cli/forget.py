@@ -10,11 +10,11 @@ import typer
 
 from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.durations import format_size, format_time
 from edgesdk.errors import HistoryError
+from edgesdk.support.durations import format_size, format_time
 
 if TYPE_CHECKING:
-    from edgesdk.history.forgetting import Erasure
+    from edgesdk.history.retention.deletion import Erasure
 
 _NAMED = 5
 
@@ -47,12 +47,12 @@ def forget(
     Example:
       edgesdk forget door "yesterday 15:00" "yesterday 16:00" --dry-run
     """
-    from edgesdk.history.archive import Archive
-    from edgesdk.history.forget_scope import folders_to_forget
-    from edgesdk.history.forgetting import forget_span
-    from edgesdk.history.location import history_root
-    from edgesdk.history.spans import parse_span
-    from edgesdk.host.settings import run_settings
+    from edgesdk.history.retention.deletion import forget_span
+    from edgesdk.history.retention.deletion_scope import folders_to_forget
+    from edgesdk.history.store.archive import Archive
+    from edgesdk.history.store.location import history_root
+    from edgesdk.history.store.spans import parse_span
+    from edgesdk.node.host.settings import run_settings
 
     span = parse_span(since, until)
     print(f"{camera}: from {format_time(span[0])} to {format_time(span[1])}")

@@ -36,7 +36,7 @@ def graph(
     from edgesdk.graph.application import Application
     from edgesdk.graph.plan_drawing import as_document, as_mermaid, as_text
     from edgesdk.models import ModelRegistry
-    from edgesdk.records import print_line
+    from edgesdk.support.records import print_line
 
     if mermaid and as_json:
         raise UsageError("--mermaid and --json exclude each other: choose one")

@@ -17,8 +17,8 @@ from edgesdk.errors import HistoryError, UsageError
 if TYPE_CHECKING:
     from edgesdk.graph import Application
     from edgesdk.graph.plan import ExecutionPlan
-    from edgesdk.history.query import QueryResult
-    from edgesdk.history.spans import Span
+    from edgesdk.history.sql.query import QueryResult
+    from edgesdk.history.store.spans import Span
 
 
 def query(
@@ -56,10 +56,10 @@ def query(
     Example:
       edgesdk query "SELECT count(*) FROM people" --results results.jsonl
     """
-    from edgesdk.history.location import history_root
-    from edgesdk.history.query import ResultTables
-    from edgesdk.history.query_csv import table_csv
-    from edgesdk.host.settings import run_settings
+    from edgesdk.history.sql.query import ResultTables
+    from edgesdk.history.sql.query_csv import table_csv
+    from edgesdk.history.store.location import history_root
+    from edgesdk.node.host.settings import run_settings
 
     missing: list[str] = []
     if as_csv and as_json:
@@ -88,7 +88,7 @@ def query(
 
 
 def _print_rows(answer: QueryResult, as_json: bool) -> None:
-    from edgesdk.records import encode_line
+    from edgesdk.support.records import encode_line
 
     if as_json:
         for row in answer.rows:
@@ -138,11 +138,11 @@ def why(
       edgesdk why door "2026-12-17 15:26:05" --at 0.4,0.7
     """
     from edgesdk.cli.interrupts import interrupts
-    from edgesdk.cli.past import open_span, run_over
-    from edgesdk.history.archive import parse_moment
-    from edgesdk.history.location import kept_applications
-    from edgesdk.history.missed_object import AFTER_NS, BEFORE_NS, trace_object
-    from edgesdk.host.settings import run_settings
+    from edgesdk.cli.replay import open_span, run_over
+    from edgesdk.history.replay.missed_object import AFTER_NS, BEFORE_NS, trace_object
+    from edgesdk.history.store.archive import parse_moment
+    from edgesdk.history.store.location import kept_applications
+    from edgesdk.node.host.settings import run_settings
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:
         with interrupts:

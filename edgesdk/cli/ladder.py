@@ -60,10 +60,10 @@ def ladder(
       edgesdk ladder people.py:people --camera yard=yard.mp4
     """
     from edgesdk.cli.display import progress_display
-    from edgesdk.history.camera_ladders import measure_ladders
-    from edgesdk.history.spans import parse_span
-    from edgesdk.host.settings import named_cameras, run_settings
-    from edgesdk.records import print_line
+    from edgesdk.history.store.spans import parse_span
+    from edgesdk.history.tuning.camera_ladders import measure_ladders
+    from edgesdk.node.host.settings import named_cameras, run_settings
+    from edgesdk.support.records import print_line
 
     if pictures < 1:
         raise UsageError(f"--pictures is {pictures}; expected a number above 0")

@@ -22,9 +22,9 @@ from typer.core import TyperGroup
 from edgesdk import __version__
 from edgesdk.cli.interrupts import clear_shared_memory, interrupts
 from edgesdk.errors import ConfigError, EdgeError, UsageError
-from edgesdk.host.status import follow_lifeline
-from edgesdk.log import log_to_stderr
-from edgesdk.redaction import redact
+from edgesdk.node.host.status import follow_lifeline
+from edgesdk.support.log import log_to_stderr
+from edgesdk.support.redaction import redact
 
 COMMANDS = {
     "demo": ("demo:demo", "Run a four-node demo cluster on this machine."),
@@ -168,7 +168,7 @@ def main() -> None:
     """Runs the console script; never returns."""
     words = sys.argv[1:]
     if any("://" in word for word in words):
-        from edgesdk.host.title import conceal_arguments
+        from edgesdk.node.host.title import conceal_arguments
 
         conceal_arguments()
     if words and words[0] in _RUN_UNTIL_STOPPED:
@@ -223,7 +223,7 @@ def _print_no_more() -> None:
 
 def _report(error: Exception, words: list[str]) -> int:
     """Prints *error* and returns its exit code."""
-    from edgesdk.records import error_document, print_line
+    from edgesdk.support.records import error_document, print_line
 
     if os.environ.get("EDGESDK_DEBUG"):
         import traceback

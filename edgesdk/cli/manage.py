@@ -10,7 +10,6 @@ from typing import Annotated
 import msgspec
 from typer import Argument, Option
 
-from edgesdk import deprecated
 from edgesdk.cli.interrupts import in_background, interrupts
 from edgesdk.cli.options import (
     Bundle,
@@ -29,28 +28,29 @@ from edgesdk.cli.options import (
 )
 from edgesdk.cluster.administration import operator_of
 from edgesdk.errors import UsageError
-from edgesdk.models import ModelRegistry
-from edgesdk.planner import Plan, solve
-from edgesdk.provision.apply import FleetRun, apply_plan
-from edgesdk.provision.budget import Account, Budget
-from edgesdk.provision.cloud_driver import usable_driver
-from edgesdk.provision.ec2 import Ec2Access
-from edgesdk.provision.fleet_models import with_fleet_models
-from edgesdk.provision.fleet_report import ManageDocument
-from edgesdk.provision.local import LocalProcesses
-from edgesdk.provision.manager import (
+from edgesdk.fleet.control.apply import FleetRun, apply_plan
+from edgesdk.fleet.control.budget import Account, Budget
+from edgesdk.fleet.control.manager import (
     managed_streams,
     planned_cameras,
 )
-from edgesdk.provision.plan_input import problem_and_input
-from edgesdk.provision.provider import Provider
-from edgesdk.provision.sources import (
+from edgesdk.fleet.control.models import with_fleet_models
+from edgesdk.fleet.control.plan_input import problem_and_input
+from edgesdk.fleet.control.report import ManageDocument
+from edgesdk.fleet.providers.cloud.driver import usable_driver
+from edgesdk.fleet.providers.cloud.ec2 import Ec2Access
+from edgesdk.fleet.providers.interface import Provider
+from edgesdk.fleet.providers.local import LocalProcesses
+from edgesdk.fleet.providers.sources import (
     cloud_machines,
     existing_nodes,
     kubernetes_jobs,
     kubernetes_settings,
 )
-from edgesdk.records import print_line
+from edgesdk.models import ModelRegistry
+from edgesdk.planner import Plan, solve
+from edgesdk.support import aliases
+from edgesdk.support.records import print_line
 
 __all__ = ["managed_streams"]
 
@@ -219,4 +219,4 @@ def _tell(words: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {words}", file=sys.stderr, flush=True)
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

@@ -20,10 +20,10 @@ from edgesdk.cli.options import Json
 from edgesdk.errors import BackendError, CardError, ModelError, NetworkUnavailable, UsageError
 from edgesdk.models import ModelCard, ModelRegistry, load_card
 from edgesdk.models.description import describe_card, describe_entry
-from edgesdk.records import print_line
+from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
-    from edgesdk.models.verify import VerifyResult
+    from edgesdk.models.validation.verify import VerifyResult
 
 app = typer.Typer(
     help="List, download, add, verify, evaluate and adapt models.\n\n\b\nExample:\n  edgesdk "
@@ -150,9 +150,9 @@ def add(
     Example:
       edgesdk models add hardhat.onnx
     """
-    from edgesdk.models.card_draft import write_draft
-    from edgesdk.models.importing import import_address, import_file, is_address
-    from edgesdk.models.verify import check
+    from edgesdk.models.drafting.card_draft import write_draft
+    from edgesdk.models.drafting.importing import import_address, import_file, is_address
+    from edgesdk.models.validation.verify import check
 
     registry = ModelRegistry(cache)
     file, draft = Path(path), None
@@ -324,7 +324,7 @@ def verify(
     Example:
       edgesdk models verify yolox-nano
     """
-    from edgesdk.models.verify import verify as run_golden
+    from edgesdk.models.validation.verify import verify as run_golden
 
     card = ModelRegistry(cache).resolve(name)
     verdicts = []
@@ -361,25 +361,25 @@ def variant(
     Example:
       edgesdk models variant edgetpu_model.tflite cpu_model.tflite
     """
-    from edgesdk.integrations import frigate_variants
-    from edgesdk.integrations.pool_setup import pool_registry
+    from edgesdk.integrations.frigate import variants
+    from edgesdk.integrations.pool.setup import pool_registry
 
     registry = pool_registry() if cache is None else ModelRegistry(cache)
     if clear == (file is not None):
         raise UsageError("give either the variant's file or --clear")
     document = {"schema": 1, "command": "models variant"}
     if file is None:
-        count = frigate_variants.remove_variants(registry, model)
+        count = variants.remove_variants(registry, model)
         answer({**document, "removed": count}, as_json, f"variants removed: {count}")
         return
-    if frigate_variants.is_awaited(registry, model):
-        for result in frigate_variants.add_waiting_variant(registry, model, file):
+    if variants.is_awaited(registry, model):
+        for result in variants.add_waiting_variant(registry, model, file):
             if not as_json:
                 _tell_verdict(result)
         text = f"added {file.name}; the pool uses it as soon as Frigate uploads {model}"
         answer({**document, "name": model, "compared": False}, as_json, text)
         return
-    card, results, compared = frigate_variants.add_variant(registry, model, file)
+    card, results, compared = variants.add_variant(registry, model, file)
     for result in () if as_json else results:
         _tell_verdict(result)
     text = f"added {file.name}; the model is now {card.name}"
@@ -427,7 +427,7 @@ def _tell_verdict(verdict: VerifyResult) -> None:
 
 
 def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
-    from edgesdk.models.verify import record_golden
+    from edgesdk.models.validation.verify import record_golden
 
     ran = [v for v in verdicts if v.outputs]
     if not ran:

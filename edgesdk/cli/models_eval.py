@@ -13,10 +13,10 @@ from edgesdk.cli.display import fetching, progress_display
 from edgesdk.cli.options import Json
 from edgesdk.errors import BackendError, BackendUnavailable, EdgeError, ModelError, UsageError
 from edgesdk.models import ModelRegistry
-from edgesdk.records import print_line
+from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
-    from edgesdk.models.evaluation import EvalTarget, ModelAccuracy
+    from edgesdk.models.validation.evaluation import EvalTarget, ModelAccuracy
 
 _PLOTTED_CLASSES = 8
 
@@ -60,8 +60,8 @@ def evaluate(
     Example:
       edgesdk models eval yolox-nano annotations/instances_val2017.json
     """
-    from edgesdk.models.dataset import read_dataset
-    from edgesdk.models.evaluation import check_evaluable, evaluate_model, targets_of
+    from edgesdk.models.validation.dataset import read_dataset
+    from edgesdk.models.validation.evaluation import check_evaluable, evaluate_model, targets_of
 
     if score is not None and not 0 <= score <= 1:
         raise UsageError(f"--score {score}: expected a number from 0 to 1")

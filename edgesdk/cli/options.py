@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from typer import BadParameter, Option
 
-from edgesdk.durations import DURATION_FORM, parse_duration
+from edgesdk.support.durations import DURATION_FORM, parse_duration
 
 __all__ = [
     "Bundle",

@@ -10,19 +10,11 @@ from typing import Annotated
 import msgspec
 from typer import Argument, Exit, Option
 
-from edgesdk import deprecated
 from edgesdk.cli.display import console
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.cli.plan_output import draw_what_if, show_paper, show_plan, show_what_if
 from edgesdk.errors import EdgeError, PlanError, UsageError
-from edgesdk.planner import Plan, Problem, replan, solve
-from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios
-from edgesdk.planner.documents import earlier_plan, plan_document, refusal_document
-from edgesdk.planner.paper_tables import paper_document
-from edgesdk.planner.plan_file import PlanInput
-from edgesdk.planner.prices import prices_document
-from edgesdk.planner.what_if import answer_what_if
-from edgesdk.provision.plan_input import (
+from edgesdk.fleet.control.plan_input import (
     current_prices,
     plan_file_text,
     price_file,
@@ -32,7 +24,15 @@ from edgesdk.provision.plan_input import (
     repair_checked,
     restrict_problem,
 )
-from edgesdk.records import print_line
+from edgesdk.planner import Plan, Problem, replan, solve
+from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios
+from edgesdk.planner.documents import earlier_plan, plan_document, refusal_document
+from edgesdk.planner.paper_tables import paper_document
+from edgesdk.planner.plan_file import PlanInput
+from edgesdk.planner.prices import prices_document
+from edgesdk.planner.what_if import answer_what_if
+from edgesdk.support import aliases, deprecated
+from edgesdk.support.records import print_line
 
 __all__ = ["problem_and_input"]
 
@@ -230,7 +230,7 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
     Raises NetworkUnavailable if the download fails; the previous list then remains in use.
     """
     if refresh:
-        from edgesdk.provision.price_list import fetch_prices, keep_prices
+        from edgesdk.fleet.providers.cloud.price_list import fetch_prices, keep_prices
 
         try:
             keep_prices(fetch_prices(), price_file())
@@ -253,4 +253,4 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
     print(f'to use a price in a plan file: price = "ec2:{regions[0]}/{name}"')
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

@@ -23,10 +23,10 @@ from edgesdk.cli.options import (
     WheelAddress,
 )
 from edgesdk.errors import UsageError
-from edgesdk.portal.rental_options import read_rental
+from edgesdk.fleet.portal.jobs.launch_options import read_rental
 
 if TYPE_CHECKING:
-    from edgesdk.portal.cluster_jobs import JobCluster
+    from edgesdk.fleet.portal.jobs.on_cluster import JobCluster
 
 _DEMO = "demo"
 
@@ -117,7 +117,7 @@ def portal(
       edgesdk portal demo
     """
     try:
-        from edgesdk.portal.server import run_portal
+        from edgesdk.fleet.portal.server import run_portal
     except ModuleNotFoundError as error:
         raise UsageError(
             f"the portal needs {error.name}: install edgesdk with its extra [web]"
@@ -165,8 +165,8 @@ def _print_link(what: str, secret: str, url: str, behind: list[str] | None) -> N
 
 def _cluster(bundle: Path, peers: list[str] | None) -> JobCluster:
     from edgesdk.cluster.administration import first_members
-    from edgesdk.cluster.pki import Credentials
-    from edgesdk.portal.cluster_jobs import JobCluster
+    from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.fleet.portal.jobs.on_cluster import JobCluster
 
     operator = Credentials.load(bundle)
     return JobCluster(operator, first_members(operator, peers))

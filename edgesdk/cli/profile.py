@@ -13,9 +13,9 @@ from typer import Argument, Option
 from edgesdk.cli.options import Cameras, ConfigFile, HistoryFolder, Json, Until, duration_option
 from edgesdk.config import NodeConfig, load_config
 from edgesdk.errors import UsageError
-from edgesdk.host.settings import named_cameras, run_settings
-from edgesdk.profiling.profile import Profile, read_published
-from edgesdk.records import encode_line, print_line
+from edgesdk.fleet.profiling.profile import Profile, read_published
+from edgesdk.node.host.settings import named_cameras, run_settings
+from edgesdk.support.records import encode_line, print_line
 
 Texts = list[str] | None
 Text = str | None
@@ -79,7 +79,7 @@ def profile(
     """
     if since is not None:
         from edgesdk.cli.interrupts import interrupts
-        from edgesdk.cli.past import compare_over, find_span
+        from edgesdk.cli.replay import compare_over, find_span
 
         span = find_span(run_settings(config), since, until, history, quiet=as_json)
         with interrupts:
@@ -101,7 +101,7 @@ def profile(
     elif not apps or not camera:
         raise UsageError("nothing to measure: give an APP and a --camera, or --published FILE")
     else:
-        from edgesdk.profiling.profiler import Profiler
+        from edgesdk.fleet.profiling.profiler import Profiler
         from edgesdk.runtime.node_spec import cache_directory
 
         node = NodeConfig() if config is None else load_config(config).node

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edgesdk import deprecated
 from edgesdk.cli.options import (
     Cameras,
     ConfigFile,
@@ -21,12 +20,13 @@ from edgesdk.cli.options import (
     duration_option,
 )
 from edgesdk.errors import CaptureError, SinkError, UsageError
-from edgesdk.host.settings import at_rate, named_cameras, run_settings
-from edgesdk.host.status import prints_to_log, publish_status
+from edgesdk.node.host.settings import at_rate, named_cameras, run_settings
+from edgesdk.node.host.status import prints_to_log, publish_status
+from edgesdk.support import aliases
 
 if TYPE_CHECKING:
-    from edgesdk.assembly import RunningNode
-    from edgesdk.records import DemoSummary, RunSummary
+    from edgesdk.node import RunningNode
+    from edgesdk.support.records import DemoSummary, RunSummary
 
 
 def run(
@@ -93,8 +93,8 @@ def run(
     """
     from edgesdk.cli.display import NOTHING, progress_display, show_node, summary_lines
     from edgesdk.cli.interrupts import in_background, interrupts
-    from edgesdk.log import log_to_stderr
-    from edgesdk.records import print_line
+    from edgesdk.support.log import log_to_stderr
+    from edgesdk.support.records import print_line
 
     _check_positive("--duration", duration)
     _check_positive("--frames", frames)
@@ -103,7 +103,7 @@ def run(
         log_to_stderr(verbose=True)
     settings = run_settings(config, state, web)
     if since is not None:
-        from edgesdk.cli.past import find_span, run_over
+        from edgesdk.cli.replay import find_span, run_over
 
         span, chosen = find_span(settings, since, until, history, quiet=as_json), camera or ()
         wanted = at_rate(apps or (), fps)
@@ -128,7 +128,7 @@ def run(
 
         def start() -> None:
             # Runs in the background: imports take seconds on a cold disk, and user code runs here.
-            from edgesdk.assembly import start_node
+            from edgesdk.node import start_node
 
             made.append(
                 start_node(
@@ -154,7 +154,7 @@ def run(
                     show_node(made[0], duration=duration, quiet=as_json)
             finally:
                 if made and not interrupts.left_behind:
-                    from edgesdk.scripts.sandbox import finish_scripts
+                    from edgesdk.runtime.scripts.sandbox import finish_scripts
 
                     made[0].close()
                     finish_scripts()
@@ -196,4 +196,4 @@ def _check_positive(option: str, value: float | None) -> None:
         raise UsageError(f"{option} is {value:g}; expected a number above 0")
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

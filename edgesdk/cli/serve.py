@@ -8,13 +8,11 @@ from typing import Annotated
 
 import typer
 
-from edgesdk import deprecated
 from edgesdk.cli.agent import run_agent
 from edgesdk.cli.options import duration_option
 from edgesdk.config import FRIGATE_USER, MAX_USER_ID, load_config
 from edgesdk.errors import UsageError
-from edgesdk.host.service import REMOVE_SERVICE, check_installable, install_service
-from edgesdk.integrations.pool_setup import (
+from edgesdk.integrations.pool.setup import (
     FRIGATE_ENDPOINT,
     HTTP_ADDRESS,
     add_frigate_variants,
@@ -32,6 +30,8 @@ from edgesdk.integrations.pool_setup import (
     set_up_server,
     switch_verdict,
 )
+from edgesdk.node.host.service import REMOVE_SERVICE, check_installable, install_service
+from edgesdk.support import aliases
 
 __all__ = ["invite", "join", "page_address", "serve"]
 
@@ -159,7 +159,7 @@ def serve_command(
       edgesdk serve --frigate-config /srv/frigate/config/config.yml
       edgesdk serve --install --mqtt mqtt://192.168.1.5
     """
-    from edgesdk.integrations.pool_greeting import frigate_instructions, http_instructions
+    from edgesdk.integrations.pool.greeting import frigate_instructions, http_instructions
 
     folder = pool_folder()
     check_format(folder)
@@ -312,4 +312,4 @@ def invite_command(
     print(f"edgesdk join {ask_for_token(pool_folder() / 'authority', address)}")
 
 
-deprecated.moved(__name__)
+aliases.forward_moved_names(__name__)

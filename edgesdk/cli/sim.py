@@ -14,11 +14,11 @@ from edgesdk.cli import sim_deprecated
 from edgesdk.cli.display import progress_display
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import UsageError
-from edgesdk.records import print_line
 from edgesdk.sim.report import SimDocument, chosen_policies, report
 from edgesdk.sim.trace import write_trace
 from edgesdk.sim.workload import SimulationParameters, draw
 from edgesdk.sim.workload import case as parameters_of_case
+from edgesdk.support.records import print_line
 
 Whole = int | None
 Number = float | None

@@ -11,13 +11,13 @@ from typing import Annotated, Any
 import msgspec
 from typer import Option
 
-from edgesdk import deprecated
 from edgesdk.cli.display import progress_display
 from edgesdk.errors import UsageError
-from edgesdk.records import print_line
 from edgesdk.sim.report import run_named
 from edgesdk.sim.trace import read_trace
 from edgesdk.sim.workload import Workload, case, draw
+from edgesdk.support import deprecated
+from edgesdk.support.records import print_line
 
 Policies = Annotated[
     str | None,

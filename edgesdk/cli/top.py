@@ -16,9 +16,9 @@ from rich.text import Text
 from edgesdk.cli.member_table import cluster_headline, load_bar, members_table, share
 from edgesdk.cli.options import Bundle, Peers, duration_option
 from edgesdk.cluster.administration import status_collector
-from edgesdk.integrations.pool_devices import device_state
-from edgesdk.integrations.pool_setup import pool_status
-from edgesdk.snapshot import PoolDocument, PoolView
+from edgesdk.integrations.pool.devices import device_state
+from edgesdk.integrations.pool.setup import pool_status
+from edgesdk.support.snapshot import PoolDocument, PoolView
 
 __all__ = ["app", "pool_table"]
 
@@ -62,7 +62,7 @@ def top(
     from rich.live import Live
 
     from edgesdk.cli.interrupts import interrupts
-    from edgesdk.records import print_line
+    from edgesdk.support.records import print_line
 
     look = look_at_pool if bundle is None and not peer else _look_at_cluster(bundle, peer)
     if duration is None and not sys.stdout.isatty():

@@ -14,8 +14,8 @@ import msgspec
 from edgesdk.errors import ClusterError, EdgeError, UsageError
 
 if TYPE_CHECKING:
-    from edgesdk.cluster.pki import Credentials
-    from edgesdk.cluster.pki_authority import Authority, IssuedBundle, MemberEntry
+    from edgesdk.cluster.pki.authority import Authority, IssuedBundle, MemberEntry
+    from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.status import StatusCollector
 
 _LOOK_S, _ASK_S = 1.5, 2.0
@@ -86,8 +86,8 @@ def operator_of(bundle: Path | None) -> Credentials:
     """Loads the credentials in *bundle*. The default is ``operator.bundle`` in
     $EDGESDK_CLUSTER, the current directory or this machine's pool.
     """
-    from edgesdk.cluster.pki import Credentials
-    from edgesdk.cluster.pki_authority import default_folder
+    from edgesdk.cluster.pki.authority import default_folder
+    from edgesdk.cluster.pki.credentials import Credentials
 
     file = bundle or default_folder() / "operator.bundle"
     if bundle is None and not file.exists():
@@ -101,7 +101,7 @@ def operator_of(bundle: Path | None) -> Credentials:
 def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusCollector:
     """Creates a status collector that authenticates with *bundle*."""
     from edgesdk.cluster.status import StatusCollector
-    from edgesdk.cluster.transport import request
+    from edgesdk.cluster.transport.endpoint import request
 
     credentials = operator_of(bundle)
     return StatusCollector(
@@ -126,7 +126,7 @@ def first_members(credentials: Credentials, peers: list[str] | None) -> list[tup
 def local_address(operator: Credentials) -> tuple[str, int]:
     """Returns where this machine's node listens: as configured in a pool, otherwise the default."""
     from edgesdk.config import load_config
-    from edgesdk.listen import parse_member_listen
+    from edgesdk.support.listen import parse_member_listen
 
     if operator.path is not None and is_pool(operator.path.parent):
         with suppress(EdgeError):
@@ -144,7 +144,7 @@ def is_pool(folder: Path) -> bool:
 
 def remove_member(authority: Authority, name: str) -> MemberEntry:
     """Removes *name*. Raises UsageError for the members without which a pool stops working."""
-    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.pki.credentials import Credentials
 
     folder = authority.folder
     if is_pool(folder) and name in (
@@ -166,7 +166,7 @@ def push_revocations(
     Reaching one node is enough, because nodes forward the list.
     """
     from edgesdk.cluster.discovery import browse
-    from edgesdk.cluster.pki import Credentials
+    from edgesdk.cluster.pki.credentials import Credentials
 
     if offline:
         return []
@@ -183,7 +183,7 @@ def push_revocations(
 
 
 def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> PushRow:
-    from edgesdk.cluster.transport import NodeClient
+    from edgesdk.cluster.transport.endpoint import NodeClient
 
     where = f"{address[0]}:{address[1]}"
     try:

@@ -64,14 +64,14 @@ class ClusterNodes:
 
     def request(self, node: str, verb: str, body: Any, seconds: float = _ANSWER_S) -> Any:
         """Queries one *node* that is not absent. Raises EdgeError."""
-        from edgesdk.cluster.transport import request
+        from edgesdk.cluster.transport.endpoint import request
 
         address = self._addresses[node]
         return request(self.credentials, address, verb, body, timeout=seconds, expected=node)
 
     def _registered(self, bundle: Path | None) -> tuple[dict[int, str], set[int]]:
         """Returns the nodes in the registry beside *bundle*, and the numbers of removed members."""
-        from edgesdk.cluster.pki_authority import Registry, default_folder
+        from edgesdk.cluster.pki.authority import Registry, default_folder
 
         file = (default_folder() if bundle is None else bundle.parent) / "cluster.json"
         try:

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from edgesdk.cluster.upload_copies import UploadCopies
 from edgesdk.errors import EdgeError, WireError
-from edgesdk.snapshot import BoxView, PoolView
+from edgesdk.support.snapshot import BoxView, PoolView
 
 if TYPE_CHECKING:
-    from edgesdk.cluster.transport import Caller, Peer
+    from edgesdk.cluster.transport.endpoint import Caller, Peer
     from edgesdk.runtime import Node
 
 _ASK_AT_ONCE = 16

@@ -19,13 +19,13 @@ from typing import Any, Literal
 
 import msgspec
 
-from edgesdk.cluster.codec_pictures import TOKEN_BYTES, EncodedPicture, GroupHeader
 from edgesdk.cluster.discovery import Address, browse, local_networks
-from edgesdk.cluster.pki import WARN_BEFORE, Credentials, renewal_advice
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.transport import NodeClient, Reply, Transport
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import WARN_BEFORE, Credentials, renewal_advice
+from edgesdk.cluster.transport.endpoint import NodeClient, Reply, Transport
+from edgesdk.cluster.transport.group_format import TOKEN_BYTES, EncodedPicture, GroupHeader
 from edgesdk.errors import BundleError, Cause, ClusterError, PeerError
-from edgesdk.records import Check
+from edgesdk.support.records import Check
 
 _LOOK_SECONDS = 2.0
 _CLOCK_SECONDS = 5.0

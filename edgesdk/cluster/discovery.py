@@ -25,7 +25,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.cluster.interfaces import lan_rank, local_interfaces
-from edgesdk.cluster.pki import NODE_ID, Credentials
+from edgesdk.cluster.pki.credentials import NODE_ID, Credentials
 from edgesdk.errors import UsageError
 
 if TYPE_CHECKING:

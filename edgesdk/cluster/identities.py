@@ -17,10 +17,10 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
-from edgesdk.cluster.transport import Caller, Peer
+from edgesdk.cluster.transport.endpoint import Caller, Peer
 from edgesdk.errors import EdgeError, WireError
-from edgesdk.identity.directory import SECOND, Person
-from edgesdk.runtime.identities import NodeIdentities
+from edgesdk.graph.identity.directory import SECOND, Person
+from edgesdk.runtime.pipeline.identities import NodeIdentities
 
 log = logging.getLogger(__name__)
 

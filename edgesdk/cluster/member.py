@@ -34,8 +34,6 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.balance.batcher import RING_FRAMES, FrameBatcher
-from edgesdk.cluster.certificate_keeper import CertificateKeeper
-from edgesdk.cluster.codec import model_key
 from edgesdk.cluster.detection_pool import DetectionPool
 from edgesdk.cluster.discovery import (
     Discovery,
@@ -45,15 +43,16 @@ from edgesdk.cluster.discovery import (
     site_number,
     unpack_address,
 )
+from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
-from edgesdk.cluster.limits import PeerBanList
 from edgesdk.cluster.link_rate import LinkRate
-from edgesdk.cluster.local_route import LocalRoute
-from edgesdk.cluster.model_placer import ModelPlacer
-from edgesdk.cluster.model_sync import ModelSync
-from edgesdk.cluster.node_scheduler import NodeScheduler
-from edgesdk.cluster.offload import OffloadClient
-from edgesdk.cluster.offload_server import OffloadServer
+from edgesdk.cluster.models.placer import ModelPlacer
+from edgesdk.cluster.models.sync import ModelSync
+from edgesdk.cluster.offload.client import OffloadClient
+from edgesdk.cluster.offload.codec import model_key
+from edgesdk.cluster.offload.local_route import LocalRoute
+from edgesdk.cluster.offload.node_scheduler import NodeScheduler
+from edgesdk.cluster.offload.server import OffloadServer
 from edgesdk.cluster.peer_requests import PeerRequests
 from edgesdk.cluster.status import (
     GroupCounts,
@@ -64,22 +63,23 @@ from edgesdk.cluster.status import (
     machine_status,
     stream_statuses,
 )
-from edgesdk.cluster.transport import BOTH_ROLES, Handler, Peer, Transport
-from edgesdk.cluster.transport_client import call_limit
+from edgesdk.cluster.transport.client import call_limit
+from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
+from edgesdk.cluster.transport.limits import PeerBanList
 from edgesdk.errors import MessageError
 from edgesdk.inference.host import helpers
-from edgesdk.runtime.request import Outcome
-from edgesdk.snapshot import MembershipView, PeerView
+from edgesdk.runtime.execution.request import Outcome
+from edgesdk.support.snapshot import MembershipView, PeerView
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
-    from edgesdk.cluster.pki import Credentials
-    from edgesdk.cluster.transport import Caller
-    from edgesdk.cluster.transport_client import Addressee
+    from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.cluster.transport.client import Addressee
+    from edgesdk.cluster.transport.endpoint import Caller
     from edgesdk.config import ClusterConfig
     from edgesdk.core.sched import Reservation
     from edgesdk.runtime import Node
-    from edgesdk.runtime.request import Request
+    from edgesdk.runtime.execution.request import Request
 
 
 log = logging.getLogger(__name__)

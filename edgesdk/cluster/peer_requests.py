@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from edgesdk.cluster.transport import Peer
+from edgesdk.cluster.transport.endpoint import Peer
 from edgesdk.errors import EdgeError, UsageError
 
 _AT_ONCE = 32

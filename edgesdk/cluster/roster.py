@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport_peer_state import Peer
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.peer_state import Peer
 from edgesdk.errors import BundleError
-from edgesdk.files import write_atomically
-from edgesdk.stores import check_document
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_document
 
 log = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 
 from edgesdk.cluster.discovery import Address, format_address, parse_address
-from edgesdk.cluster.pki import WARN_BEFORE
+from edgesdk.cluster.pki.credentials import WARN_BEFORE
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, memory_bytes, proportional_bytes
-from edgesdk.snapshot import ApplicationHealth
+from edgesdk.support.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
-    from edgesdk.snapshot import NodeSnapshot
+    from edgesdk.support.snapshot import NodeSnapshot
 
 
 _FRAME_COUNTS = ("held", "captured", "passed", "ok", "late", "dropped", "failed")
@@ -93,8 +93,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     *incarnation* counts the connections to the camera; *held* frames did not pass the gate.
     ``passed = ok + late + dropped + failed + open`` at every moment. *rung* and *accuracy*: see
-    :class:`~edgesdk.records.ResultRecord`; those of the last frame. *counts_unreliable*: see
-    :class:`~edgesdk.records.CameraFrames`.
+    :class:`~edgesdk.support.records.ResultRecord`; those of the last frame. *counts_unreliable*:
+    see :class:`~edgesdk.support.records.CameraFrames`.
     """
 
     app: str

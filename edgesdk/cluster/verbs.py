@@ -9,11 +9,11 @@ from typing import Any
 from msgspec import to_builtins
 
 from edgesdk.cluster.discovery import address_for_others, parse_address
-from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
-from edgesdk.cluster.transport import BOTH_ROLES, Handler, Peer
-from edgesdk.cluster.transport_server import Caller
-from edgesdk.verbs import Verb
+from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer
+from edgesdk.cluster.transport.server import Caller
+from edgesdk.support.verbs import Verb
 
 
 def handler_of(verb: Verb) -> Handler:
@@ -44,8 +44,8 @@ def membership_verbs(roster: Roster, peers: Callable[[], Iterable[Peer]]) -> dic
 def invitation_verbs(authority: str, credentials: Credentials, listen: str) -> dict[str, Verb]:
     """Returns the verb that issues join tokens, for a node that holds the folder *authority* and
     listens on *listen*."""
-    from edgesdk.cluster.join import JoinServer
-    from edgesdk.cluster.pki_authority import Authority
+    from edgesdk.cluster.enrolment.join import JoinServer
+    from edgesdk.cluster.pki.authority import Authority
 
     host, port = parse_address(listen)
     servers: list[JoinServer] = []

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from edgesdk import deprecated
 from edgesdk.core._native import ffi, lib
 from edgesdk.errors import AdmissionRefused, EdgeError, UsageError
+from edgesdk.support import deprecated
 
 __all__ = ["Batch", "Reservation", "Scheduler", "SchedulerFull"]
 

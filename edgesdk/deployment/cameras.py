@@ -10,10 +10,10 @@ from edgesdk.deployment.documents import CameraQuestion
 from edgesdk.deployment.peers import PeerExchange
 from edgesdk.deployment.records import Release, converted
 from edgesdk.errors import UsageError
-from edgesdk.history.criteria import camera_rows, needs_video, select_cameras
-from edgesdk.history.query import CameraRow, lacks_results
+from edgesdk.history.sql.criteria import camera_rows, needs_video, select_cameras
+from edgesdk.history.sql.query import CameraRow, lacks_results
 from edgesdk.runtime.video_probe import VideoProbe
-from edgesdk.verbs import Verb
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.runtime.agent import Agent

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from edgesdk.deployment.records import SignedRecord, Where
-from edgesdk.history.query import CameraRow
+from edgesdk.history.sql.query import CameraRow
 
 MAX_WATCH_S = 3600.0
 

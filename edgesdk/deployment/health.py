@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.capture import CameraState
 from edgesdk.errors import Cancelled, ProgramError
-from edgesdk.snapshot import ApplicationHealth
+from edgesdk.support.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
     from edgesdk.runtime import Node

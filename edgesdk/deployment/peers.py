@@ -14,16 +14,16 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import request
-from edgesdk.cluster.transport_client import Addressee
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.client import Addressee
+from edgesdk.cluster.transport.endpoint import request
 from edgesdk.deployment.documents import CameraQuestion
 from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecord, converted
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError
-from edgesdk.history.query import CameraRow
+from edgesdk.history.sql.query import CameraRow
 from edgesdk.runtime.programs import ProgramStore
-from edgesdk.verbs import Verb
+from edgesdk.support.verbs import Verb
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from edgesdk.cluster.pki import Credentials, subject_of
+from edgesdk.cluster.pki.credentials import Credentials, subject_of
 from edgesdk.config import Name
 from edgesdk.errors import BundleError, MalformedMessage, PeerError
 from edgesdk.runtime.programs import MAX_ZIP_BYTES

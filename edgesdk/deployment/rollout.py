@@ -22,9 +22,9 @@ from edgesdk.deployment.health import WATCH_S
 from edgesdk.deployment.packing import PackedApplication, pack_application
 from edgesdk.deployment.records import DeploymentRecord, Release, converted, sign
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
-from edgesdk.durations import SIZE_FORM, format_size, parse_size
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.runtime.programs import PackedProgram, upload_program
+from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
 
 Command = Literal["deploy", "deploy --rollback", "undeploy"]
 OnNode = Callable[[NodeOutcome], object]

@@ -12,8 +12,8 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport_client import Addressee
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.client import Addressee
 from edgesdk.deployment.cameras import NodeCameras
 from edgesdk.deployment.documents import NodeInventory, NodeOutcome, TrialRequest
 from edgesdk.deployment.installer import ReleaseInstaller
@@ -25,7 +25,7 @@ from edgesdk.graph.place import DEPLOYED_FOLDER
 from edgesdk.models.remote import in_daemon_thread
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
 from edgesdk.runtime.video_probe import VideoProbe
-from edgesdk.verbs import Verb
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.runtime.agent import Agent

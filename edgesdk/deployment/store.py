@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.deployment.records import Release, SignedRecord
 from edgesdk.errors import MalformedMessage, SinkError
-from edgesdk.files import write_atomically
-from edgesdk.stores import check_document
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_document
 
 _FORMAT = 1
 _MAX_BYTES = 16 << 20

@@ -20,8 +20,8 @@ from edgesdk.deployment.documents import (
 )
 from edgesdk.deployment.records import DeploymentRecord, SignedRecord, converted
 from edgesdk.errors import MalformedMessage, UsageError
-from edgesdk.history.criteria import needs_video
-from edgesdk.history.query import CameraRow, lacks_results
+from edgesdk.history.sql.criteria import needs_video
+from edgesdk.history.sql.query import CameraRow, lacks_results
 
 TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
 _UNKNOWN_VERB = "is unknown to this version"  # the words of release 9540f5f

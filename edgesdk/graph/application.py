@@ -315,7 +315,7 @@ def load_application(address: str) -> Application[Any]:
     is_file = where.endswith(".py") or os.sep in where
     if is_file and (name == "script" or (not name and _is_script(where))):
         # Imported by name: the graph layer is pure and must not depend on code that runs processes.
-        made = importlib.import_module("edgesdk.scripts.application").application(where)
+        made = importlib.import_module("edgesdk.runtime.scripts.application").application(where)
         assert isinstance(made, Application)
         return made
     module = _run_file(where) if is_file else _import(where)

@@ -14,9 +14,9 @@ import numbers
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ParamSpec, TypeGuard, TypeVar
 
-from edgesdk.durations import DURATION_FORM, parse_duration
 from edgesdk.errors import GraphError
 from edgesdk.graph.place import Place, did_you_mean
+from edgesdk.support.durations import DURATION_FORM, parse_duration
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from edgesdk.durations import format_duration
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
-from edgesdk.redaction import redact, redact_url
+from edgesdk.support.durations import format_duration
+from edgesdk.support.redaction import redact, redact_url
 
 
 def _sharing(plan: ExecutionPlan) -> dict[str, int]:

@@ -49,6 +49,7 @@ from edgesdk.graph.source_analysis import (
     names_in,
     writes_in,
 )
+from edgesdk.support.aliases import released_path
 
 _Code = FunctionType | type[Any]
 
@@ -421,7 +422,7 @@ class _Walk:
 
     def _prefix(self, module: str | None) -> str:
         # The operator's own module is named after its path, which must not enter the id.
-        return "" if module == self._module else f"{module}:"
+        return "" if module == self._module else f"{released_path(str(module))}:"
 
 
 def _sha256(data: object) -> str:
@@ -470,7 +471,9 @@ def _library_name(value: object) -> str:
     if owner is not None and not isinstance(owner, (ModuleType, type)):
         return ""  # a bound method
     module = getattr(value, "__module__", None)
-    return f"{module}.{getattr(value, '__qualname__', '')}" if is_library(module) else ""
+    if not is_library(module):
+        return ""
+    return f"{released_path(str(module))}.{getattr(value, '__qualname__', '')}"
 
 
 def _method_function(member: object) -> FunctionType | None:

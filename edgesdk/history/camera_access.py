@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import HistoryError
-from edgesdk.history.ownership import FolderMark, read_mark, read_owner_id
+from edgesdk.history.store.ownership import FolderMark, read_mark, read_owner_id
 from edgesdk.runtime.node_spec import node_name, state_directory
 
 if TYPE_CHECKING:

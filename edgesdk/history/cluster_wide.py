@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.history.forgetting import Erasure
-from edgesdk.history.query import MOST_ROWS, QueryResult, combined, lacks_results
+from edgesdk.history.retention.deletion import Erasure
+from edgesdk.history.sql.query import MOST_ROWS, QueryResult, combined, lacks_results
 
 
 class AskedNodes(Protocol):

@@ -11,16 +11,22 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.recording_files import hour_folder
+from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.history.archive import SECOND, Archive
-from edgesdk.history.evaluation import EvaluatedFrame, evaluate, evaluate_all
-from edgesdk.history.event_summary import Box
-from edgesdk.history.overlay import Overlay, OverlayBox, boxes_at, results_between, stored_overlay
-from edgesdk.history.pictures import jpeg_of, pixels_of
-from edgesdk.history.verdicts import VERDICTS_FILE, read_verdicts
-from edgesdk.history.why import Finding, explain
+from edgesdk.history.events.summary import Box
+from edgesdk.history.replay.diagnosis import Finding, explain
+from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate, evaluate_all
+from edgesdk.history.store.archive import SECOND, Archive
+from edgesdk.history.store.frame_annotations import VERDICTS_FILE, read_verdicts
+from edgesdk.history.video.frames import jpeg_of, pixels_of
+from edgesdk.history.video.overlay import (
+    Overlay,
+    OverlayBox,
+    boxes_at,
+    results_between,
+    stored_overlay,
+)
 from edgesdk.values import Detections
 
 # Trackers need the frames before the requested one.

@@ -17,15 +17,16 @@ from typing import Any
 import msgspec
 
 from edgesdk.config import ApplicationConfig, CameraConfig, Config
-from edgesdk.durations import DiskSpace, parse_space
 from edgesdk.errors import ConfigError, HistoryError
-from edgesdk.files import is_disk_full
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.history.archive import HOUR_NS, Archive, Hour
-from edgesdk.history.blank_history import BlankHistory
-from edgesdk.history.housekeeping import Housekeeper
-from edgesdk.history.location import HistoryNote, leave_note, read_note
-from edgesdk.history.ownership import (
+from edgesdk.history.events.result_worker import CacheRefresher
+from edgesdk.history.packer import BackgroundPacker
+from edgesdk.history.results import HistorySink
+from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.archive import HOUR_NS, Archive, Hour
+from edgesdk.history.store.blank_history import BlankHistory
+from edgesdk.history.store.location import HistoryNote, leave_note, read_note
+from edgesdk.history.store.ownership import (
     HISTORY_VERSION,
     CameraFolders,
     RetentionSettings,
@@ -33,13 +34,12 @@ from edgesdk.history.ownership import (
     owner_id,
     read_owner_id,
 )
-from edgesdk.history.packer import BackgroundPacker
-from edgesdk.history.result_worker import CacheRefresher
-from edgesdk.history.results import HistorySink
-from edgesdk.history.values import ValueWriter
-from edgesdk.records import Provenance
+from edgesdk.history.store.values import ValueWriter
 from edgesdk.runtime.node_spec import node_name, state_directory
-from edgesdk.stores import mark_folder
+from edgesdk.support.durations import DiskSpace, parse_space
+from edgesdk.support.files import is_disk_full
+from edgesdk.support.records import Provenance
+from edgesdk.support.stores import mark_folder
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ _FIRST_SECONDS, _WORK_SECONDS = 600.0, 3600.0
 # `-m` would put the working directory first in the path.
 _IDLE_WORK = (
     "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.history.idle_work import main; main()"
+    "from edgesdk.history.tuning.idle_work import main; main()"
 )
 
 
@@ -100,8 +100,8 @@ class LiveHistory(BlankHistory):
 
     def open(self) -> None:
         """Creates and marks the folder, makes room if its disk is full, and notes it for
-        :func:`~edgesdk.history.location.history_root`. Raises HistoryError where it has a newer
-        format, and OSError unless its disk seems to be absent."""
+        :func:`~edgesdk.history.store.location.history_root`. Raises HistoryError where it has a
+        newer format, and OSError unless its disk seems to be absent."""
         try:
             if self._ask_disk(self._mark_root):
                 self._ask_disk(self._make_room)
@@ -299,7 +299,7 @@ class LiveHistory(BlankHistory):
             self._working = self._work()
 
     def _work(self) -> subprocess.Popen[bytes]:
-        """Starts :mod:`edgesdk.history.idle_work`, without any camera URI."""
+        """Starts :mod:`edgesdk.history.tuning.idle_work`, without any camera URI."""
         # A folder with another name than its camera's is left out: that name is another node's.
         cameras = [name for name, folder in self._recorded.items() if Path(folder).name == name]
         said = Config(

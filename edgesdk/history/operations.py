@@ -14,15 +14,15 @@ import msgspec
 import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
-from edgesdk.history.archive import HOUR_NS, SECOND, Archive
-from edgesdk.history.event_index import MOST_EVENTS, EventIndex, EventQuery, EventRow, Position
-from edgesdk.history.event_summary import PEAK_US, Box, highest
+from edgesdk.history.events.index import MOST_EVENTS, EventIndex, EventQuery, EventRow, Position
+from edgesdk.history.events.summary import PEAK_US, Box, highest
 from edgesdk.history.frame_details import FrameDetails
+from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
-    from edgesdk.history.playback import ClipStore
+    from edgesdk.history.video.playback import ClipStore
 
 _STEPS = 240
 _OVERLAY_NS = 120 * SECOND
@@ -57,7 +57,7 @@ class _Body(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeEvents(msgspec.Struct):
-    """Holds one node's page of events; see :class:`~edgesdk.history.event_index.FoundEvents`.
+    """Holds one node's page of events; see :class:`~edgesdk.history.events.index.FoundEvents`.
 
     *cameras* maps the names of those with stored data to their titles. It is None if the node has
     no history.
@@ -120,7 +120,7 @@ class HistoryOperations:
 
     @property
     def _clips(self) -> ClipStore:
-        from edgesdk.history.playback import ClipStore  # loads FFmpeg
+        from edgesdk.history.video.playback import ClipStore  # loads FFmpeg
 
         with self._lock:
             self._store = self._store or ClipStore(self._archive)

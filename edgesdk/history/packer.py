@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from edgesdk.child import Child, ChildFailure
-from edgesdk.history.hour_files import is_results_file
-from edgesdk.history.packing import pack_file
-from edgesdk.history.result_worker import refresh_hour
+from edgesdk.history.events.result_worker import refresh_hour
+from edgesdk.history.sql.packing import pack_file
+from edgesdk.history.store.hour_files import is_results_file
+from edgesdk.support.child import Child, ChildFailure
 
 log = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from edgesdk.errors import HistoryError, UsageError, WireError
-from edgesdk.history.archive import Archive
-from edgesdk.history.forgetting import Erasure, folders_of, forget_span, log_erasure
-from edgesdk.history.query import ask
+from edgesdk.history.retention.deletion import Erasure, folders_of, forget_span, log_erasure
+from edgesdk.history.sql.query import ask
+from edgesdk.history.store.archive import Archive
 
 
 class QueryRequest(msgspec.Struct, frozen=True):

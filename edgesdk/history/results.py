@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.capture.recording_files import hour_folder, locked_folder
+from edgesdk.capture.recording.files import hour_folder, locked_folder
 from edgesdk.errors import HistoryError, SinkError
-from edgesdk.records import ResultRecord, encode, map_pictures
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
+from edgesdk.support.records import ResultRecord, encode, map_pictures
 
 
 class HistorySink(Sink):
@@ -96,7 +96,7 @@ def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | N
                         return record["state"], record.get("reason")
     packed = list(hour.glob(f"{app}.*.parquet"))
     if packed and find_spec("duckdb") is not None:
-        from edgesdk.history.query import ResultTables
+        from edgesdk.history.sql.query import ResultTables
 
         where = "incarnation = {} AND sequence = {}".format(*frame)
         table = app.replace('"', '""')

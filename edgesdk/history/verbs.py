@@ -11,12 +11,12 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.verbs import Verb
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
-    from edgesdk.history.fill import FillServer
-    from edgesdk.history.page import PastPage
+    from edgesdk.history.replay.segment_server import FillServer
+    from edgesdk.history.web_view import PastPage
     from edgesdk.runtime import Node
 
 # Large enough for one minute of recorded video that a peer sends for processing.
@@ -42,7 +42,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
 
     @cache
     def fill_server() -> FillServer:
-        from edgesdk.history.fill import FillServer
+        from edgesdk.history.replay.segment_server import FillServer
 
         return FillServer(node)
 
@@ -53,7 +53,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
 
     @cache
     def page() -> PastPage:
-        from edgesdk.history.page import PastPage
+        from edgesdk.history.web_view import PastPage
 
         return PastPage(None if root is None else Path(root), lambda: node().plan, node())
 

@@ -9,7 +9,6 @@ This package imports no runtime.
 
 from typing import TYPE_CHECKING
 
-from edgesdk import deprecated
 from edgesdk.inference.backend import (
     API,
     Artifact,
@@ -33,6 +32,7 @@ from edgesdk.inference.discovery import BackendEntry, discover, get_backend, reg
 from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.quantisation import Quantisation
 from edgesdk.inference.session import CheckedSession
+from edgesdk.support import deprecated
 
 __all__ = [
     "API",

@@ -14,10 +14,10 @@ from typing import Any, Literal, Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk import deprecated
 from edgesdk.errors import BackendError, Cancelled, DeviceUnavailable, Reason
 from edgesdk.inference.model_file import ModelFile, check_file
 from edgesdk.inference.quantisation import Quantisation as Quantisation
+from edgesdk.support import deprecated
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from edgesdk import deprecated
+from edgesdk.support import deprecated
 
 
 class _TakesChannels(msgspec.StructMeta):

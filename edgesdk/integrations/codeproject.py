@@ -31,8 +31,8 @@ from edgesdk.capture.jpeg import read_header
 from edgesdk.errors import EdgeError, ModelNotFound
 from edgesdk.integrations.detection import Answer
 from edgesdk.integrations.http_models import NamedModels
-from edgesdk.runtime.request import ImageRegion
-from edgesdk.web.guard import HostGuard
+from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.support.web.guard import HostGuard
 
 if TYPE_CHECKING:
     from edgesdk.integrations.detection import DetectionService

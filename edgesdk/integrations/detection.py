@@ -18,12 +18,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError
-from edgesdk.integrations.pool_devices import explain_failure, with_remedy
+from edgesdk.integrations.pool.devices import explain_failure, with_remedy
 from edgesdk.integrations.tiles import TiledRequest
-from edgesdk.runtime.latency import LatencyHistogram
-from edgesdk.runtime.model_session import KnownModel
-from edgesdk.runtime.request import ImageRegion, Outcome, Request, Terms
-from edgesdk.snapshot import BoxView, ClientView
+from edgesdk.runtime.accounting.latency import LatencyHistogram
+from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request, Terms
+from edgesdk.runtime.models.session import KnownModel
+from edgesdk.support.snapshot import BoxView, ClientView
 
 if TYPE_CHECKING:
     from edgesdk.models.card import ModelCard
@@ -50,7 +50,7 @@ _REASONS = {
 class Answer:
     """The result of one request: *detections*, or the *reason* why there are none.
 
-    reason: one of the values that :class:`~edgesdk.snapshot.PoolView` counts.
+    reason: one of the values that :class:`~edgesdk.support.snapshot.PoolView` counts.
     why: the reason as a readable message.
     node: the peer that computed the result; empty for this node.
     took_ns: the time from request to answer.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.detection import DetectionService
-from edgesdk.integrations.pool import AskBoxes, PoolMonitor
+from edgesdk.integrations.pool.monitor import AskBoxes, PoolMonitor
 from edgesdk.runtime.node_spec import state_directory
 
 if TYPE_CHECKING:
@@ -54,8 +54,8 @@ class IntegrationServers:
         self._closing.callback(self.pool.close)
         node.pool = self.pool.view
         if config.frigate:
-            from edgesdk.integrations.frigate import ANSWER_S, FrigateServer
-            from edgesdk.integrations.frigate_models import FrigateModels
+            from edgesdk.integrations.frigate.models import FrigateModels
+            from edgesdk.integrations.frigate.server import ANSWER_S, FrigateServer
 
             self.detection.answer_limit_ns = config.answer_limit or round(ANSWER_S * 1e9)
             frigate = FrigateServer(
@@ -83,7 +83,7 @@ class IntegrationServers:
             self._closing.callback(_serve_http(app, config.http))
             threading.Thread(target=self._fetch_default, name="fetch", daemon=True).start()
         if config.mqtt is not None:
-            from edgesdk.integrations.home_assistant import HomeAssistant
+            from edgesdk.integrations.home_assistant.publisher import HomeAssistant
 
             shown = HomeAssistant.of_node(node, config)
             shown.start()

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from edgesdk.graph.regions import Layout, merge
-from edgesdk.runtime.request import MAX_GROUP, ImageRegion, Outcome, Request
+from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, Request
 
 
 class TiledRequest:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from edgesdk import deprecated
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.registry import ModelRegistry, RegisteredModel, default_cache
+from edgesdk.support import deprecated
 
 if TYPE_CHECKING:
     from edgesdk.models.codec import Codec

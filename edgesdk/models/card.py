@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from edgesdk import deprecated
 from edgesdk.errors import CardError, ConfigError, DigestMismatch, ModelNotFound
 from edgesdk.inference import ModelFile
 from edgesdk.inference.model_file import fingerprint
@@ -42,12 +41,13 @@ from edgesdk.models.card_schema import (
     YoloAnchors,
 )
 from edgesdk.models.labels import parse_labels
-from edgesdk.toml import read_text
-from edgesdk.toml.places import KeyPath
-from edgesdk.toml.structs import Mistakes, dotted, read_struct
+from edgesdk.support import deprecated
+from edgesdk.support.toml import read_text
+from edgesdk.support.toml.places import KeyPath
+from edgesdk.support.toml.structs import Mistakes, dotted, read_struct
 
 if TYPE_CHECKING:
-    from edgesdk.models.file_facts import FileFacts
+    from edgesdk.models.drafting.file_facts import FileFacts
 
 _TASK_OF = {Classify: "classify", Embed: "embed", Raw: "raw"}
 
@@ -117,7 +117,7 @@ class ModelCard:
 
     def facts_of(self, variant: Variant) -> FileFacts:
         """Deprecated: use ``Session.describe``. Loads the variant's file to describe it."""
-        from edgesdk.models.file_facts import read_file_facts
+        from edgesdk.models.drafting.file_facts import read_file_facts
 
         deprecated.warn("ModelCard.facts_of")
         return read_file_facts(self.file_of(variant))

@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import ModelError
-from edgesdk.files import write_atomically
 from edgesdk.models.download import locked, storage_error
-from edgesdk.stores import check_document
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_document
 
 StoredChoices = Callable[[], Mapping[str, str] | None]
 """Returns the model names by requirement with which values were stored. None means that values may

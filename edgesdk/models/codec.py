@@ -17,7 +17,6 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk import deprecated
 from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.inference import IOSpec, TensorSpec
 from edgesdk.models.card import ModelCard
@@ -43,6 +42,7 @@ from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
 from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage, ResizedPlanes
 from edgesdk.models.signature import input_quantisation
+from edgesdk.support import deprecated
 from edgesdk.values import Classification, Detections, Embedding, RawOutputs
 
 Value = Detections | Classification | Embedding | RawOutputs

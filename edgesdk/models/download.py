@@ -40,7 +40,7 @@ from edgesdk.inference.model_file import fingerprint, sha256_of
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.remote import MIRROR_VARIABLE, TIMEOUT_S, mirrored, transfer, url_of
 from edgesdk.models.remote import Progress as Progress
-from edgesdk.redaction import redact
+from edgesdk.support.redaction import redact
 
 MAX_UNPACKED = 1 << 30
 _BLOCK = 1 << 20

@@ -15,7 +15,6 @@ from typing import Literal
 
 import msgspec
 
-from edgesdk import toml
 from edgesdk.errors import (
     CardError,
     EdgeError,
@@ -34,6 +33,7 @@ from edgesdk.models.requirements import TASKS as TASKS
 from edgesdk.models.requirements import Requirements as Requirements
 from edgesdk.models.requirements import parse_requirements as parse_requirements
 from edgesdk.models.requirements import quality_of as quality_of
+from edgesdk.support import toml
 
 CATALOGUE = Path(__file__).parent / "catalogue"
 MAX_REGISTRY_BYTES = 16 << 20
@@ -391,7 +391,7 @@ class ModelRegistry:
         """Registers a card by its path, after validating it and the digests of its files.
 
         Whether it matches its models is checked when they are loaded: see
-        :func:`edgesdk.models.verify.check`. Raises CardError if the card is invalid, and
+        :func:`edgesdk.models.validation.verify.check`. Raises CardError if the card is invalid, and
         DigestMismatch or ModelNotFound if a file differs or is missing.
         """
         card = load_card(Path(path))

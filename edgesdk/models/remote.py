@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 from edgesdk.errors import ModelError, ModelNotFound, NetworkUnavailable, UsageError
-from edgesdk.redaction import redact
+from edgesdk.support.redaction import redact
 
 if TYPE_CHECKING:
     import httpx

@@ -14,7 +14,7 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.planner.problem import PPM, MachineType, Problem, Resource, StreamClass
-from edgesdk.toml.structs import Mistakes, nearest, read_struct
+from edgesdk.support.toml.structs import Mistakes, nearest, read_struct
 
 RESOURCES = (
     Resource("cpu", unit="cores", scale=1_000_000),

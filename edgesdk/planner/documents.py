@@ -9,7 +9,7 @@ import msgspec
 from edgesdk.errors import ConfigError, PlanError, PlanInfeasible
 from edgesdk.planner.problem import Machine, Plan, Problem
 from edgesdk.planner.replanner import Replan
-from edgesdk.records import ErrorBody, error_document
+from edgesdk.support.records import ErrorBody, error_document
 
 Amount = Annotated[float, msgspec.Meta(ge=0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -18,7 +18,6 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from edgesdk.durations import DURATION_FORM, parse_duration
 from edgesdk.errors import ConfigError, EdgeError
 from edgesdk.planner.plan_file_checks import AMOUNT_FORM, look_between_fields
 from edgesdk.planner.prices import PRICE_FORM, PriceList, builtin_prices
@@ -31,7 +30,8 @@ from edgesdk.planner.problem import (
     StreamClass,
     Together,
 )
-from edgesdk.toml.structs import read_struct
+from edgesdk.support.durations import DURATION_FORM, parse_duration
+from edgesdk.support.toml.structs import read_struct
 
 
 class Latency(int):

@@ -7,8 +7,8 @@ from typing import Any, TypeGuard
 
 from edgesdk.planner.prices import PriceList
 from edgesdk.planner.problem import MOST_UNITS, STANDARD
-from edgesdk.toml.places import KeyPath
-from edgesdk.toml.structs import Mistakes, dotted, nearest, shown
+from edgesdk.support.toml.places import KeyPath
+from edgesdk.support.toml.structs import Mistakes, dotted, nearest, shown
 
 AMOUNT_FORM = "an amount, 0 to 10^9, such as 0.5"
 _FORM_MOST = 1e9  # larger values are already rejected by the field's own check

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from edgesdk.toml.structs import nearest, read_struct
+from edgesdk.support.toml.structs import nearest, read_struct
 
 PRICE_FORM = 'CLOUD:REGION/TYPE, such as "ec2:us-east-1/c5.xlarge"'
 _GENERATED = "# Written by `edgesdk plan --prices --refresh`; prices in dollars per hour."

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from edgesdk import deprecated
 from edgesdk.errors import UsageError
+from edgesdk.support import deprecated
 
 PPM = 1_000_000
 Vector = tuple[int, ...]

@@ -10,7 +10,6 @@ import contextlib
 import math
 from collections.abc import Callable
 
-from edgesdk import deprecated
 from edgesdk.errors import PlanError, PlanInfeasible, UsageError
 from edgesdk.planner.bounds import best_mix, cut_bound, resource_cuts, round_up, split_cut
 from edgesdk.planner.columns import Columns
@@ -25,6 +24,7 @@ from edgesdk.planner.heuristics import (
 from edgesdk.planner.items import least_machines, make_items, shortages, unplaced
 from edgesdk.planner.problem import Plan, Problem, make_plan
 from edgesdk.planner.verifier import verify
+from edgesdk.support import deprecated
 
 Clock = Callable[[], float]
 

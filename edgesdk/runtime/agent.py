@@ -23,14 +23,14 @@ from edgesdk.config import (
     read_value,
 )
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, ProgramError, SinkError, UsageError
-from edgesdk.files import write_atomically
 from edgesdk.graph import Application
 from edgesdk.runtime.inference_service import ClusterMember
 from edgesdk.runtime.lease import ManagerLease
-from edgesdk.runtime.model_manager import Progress, no_progress
+from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node import Node
 from edgesdk.runtime.node_spec import Changes, state_directory, with_sources
-from edgesdk.runtime.operator_state import (
+from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
+from edgesdk.runtime.pipeline.operator_state import (
     WAIT_NS,
     StateBundle,
     States,
@@ -39,11 +39,11 @@ from edgesdk.runtime.operator_state import (
     pause_cameras,
     states_of,
 )
-from edgesdk.runtime.pipeline import FrameHistory
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_address
 from edgesdk.sinks.jobs import ResultBatch
-from edgesdk.stores import check_document
-from edgesdk.verbs import Verb
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_document
+from edgesdk.support.verbs import Verb
 
 _FILE = "assignment.json"
 _FORMAT = 1

@@ -12,13 +12,20 @@ from edgesdk.balance.interface import Reach
 from edgesdk.core.sched import SchedulerFull
 from edgesdk.errors import AdmissionRefused, UsageError
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.runtime.executor import MAX_LANES, Executor
-from edgesdk.runtime.model_session import KnownModel, LoadedModel
+from edgesdk.runtime.execution.executor import MAX_LANES, Executor
+from edgesdk.runtime.execution.request import (
+    MAX_GROUP,
+    LocalQueue,
+    Outcome,
+    Request,
+    Runnable,
+    Terms,
+)
+from edgesdk.runtime.models.session import KnownModel, LoadedModel
 from edgesdk.runtime.node_spec import NodeSpec
-from edgesdk.runtime.pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
-from edgesdk.runtime.pipeline_stages import Stage, StageGraph
+from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
+from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.privacy import CameraPrivacy
-from edgesdk.runtime.request import MAX_GROUP, LocalQueue, Outcome, Request, Runnable, Terms
 
 if TYPE_CHECKING:
     from edgesdk.runtime.user_operators import OperatorRegistry

@@ -9,9 +9,9 @@ from typing import Any, get_args
 import msgspec
 
 from edgesdk.graph import Application
-from edgesdk.isolation.applications import IsolatedApplication
-from edgesdk.runtime.backlog import OperatorBacklog
-from edgesdk.snapshot import ApplicationHealth, ApplicationState
+from edgesdk.runtime.isolation.applications import IsolatedApplication
+from edgesdk.runtime.pipeline.backlog import OperatorBacklog
+from edgesdk.support.snapshot import ApplicationHealth, ApplicationState
 
 log = logging.getLogger(__name__)
 

@@ -16,22 +16,22 @@ from edgesdk.capture import Source
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
-from edgesdk.records import Offload, Provenance
-from edgesdk.runtime.device_report import with_lost
-from edgesdk.runtime.emulator import EmulatedDevice
+from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.execution.request import Execution, Outcome, Request
 from edgesdk.runtime.executor_pool import ExecutorPool
-from edgesdk.runtime.ledger import Ledger
-from edgesdk.runtime.model_manager import ModelManager
-from edgesdk.runtime.model_session import KnownModel, LoadedModel, ModelLoader
-from edgesdk.runtime.pipeline import FrameHistory, Port
-from edgesdk.runtime.pipeline_stages import Stage
-from edgesdk.runtime.preview import Previews
+from edgesdk.runtime.models.device_report import with_lost
+from edgesdk.runtime.models.emulator import EmulatedDevice
+from edgesdk.runtime.models.manager import ModelManager
+from edgesdk.runtime.models.session import KnownModel, LoadedModel, ModelLoader
+from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory, Port
+from edgesdk.runtime.pipeline.preview import Previews
+from edgesdk.runtime.pipeline.results import FrameResult, decoder_of, provenance
+from edgesdk.runtime.pipeline.score_heads import ScoreHeads
+from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.privacy import CameraPrivacy
-from edgesdk.runtime.request import Execution, Outcome, Request
-from edgesdk.runtime.results import FrameResult, decoder_of, provenance
-from edgesdk.runtime.score_heads import ScoreHeads
 from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner, execution_of
-from edgesdk.snapshot import BoxView
+from edgesdk.support.records import Offload, Provenance
+from edgesdk.support.snapshot import BoxView
 
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node

@@ -28,25 +28,22 @@ from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.host import cores
-from edgesdk.isolation.applications import ApplicationWorkers
 from edgesdk.models import ModelRegistry
-from edgesdk.records import RunSummary, SinkStats
-from edgesdk.runtime.camera import CameraFeed
-from edgesdk.runtime.dispatcher import FrameDispatcher
-from edgesdk.runtime.emulator import EmulatedDevice
+from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
-from edgesdk.runtime.ladders import LadderControl, with_ladders
-from edgesdk.runtime.ledger import Ledger
-from edgesdk.runtime.model_choice import compile_with_choices
-from edgesdk.runtime.model_manager import (
+from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.runtime.models.choice import compile_with_choices
+from edgesdk.runtime.models.emulator import EmulatedDevice
+from edgesdk.runtime.models.manager import (
     EXIT_S,
     Progress,
     no_progress,
     open_sessions,
     prepare_models,
 )
-from edgesdk.runtime.model_session import KnownModel
+from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
     Changes,
@@ -60,17 +57,26 @@ from edgesdk.runtime.node_spec import (
     warn_unapplied,
 )
 from edgesdk.runtime.node_views import summarise, take_snapshot
-from edgesdk.runtime.operator_state import States
-from edgesdk.runtime.pipeline import MAX_PARALLEL, FrameHistory
+from edgesdk.runtime.pipeline.camera import CameraFeed
+from edgesdk.runtime.pipeline.camera_pipeline import MAX_PARALLEL, FrameHistory
+from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
+from edgesdk.runtime.pipeline.ladders import LadderControl, with_ladders
+from edgesdk.runtime.pipeline.operator_state import States
+from edgesdk.runtime.pipeline.preview import Previews
+from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
+from edgesdk.runtime.pipeline.stages import StageClock
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
-from edgesdk.runtime.pipeline_stages import StageClock
-from edgesdk.runtime.preview import Previews
 from edgesdk.runtime.privacy import CameraPrivacy
-from edgesdk.runtime.request import Outcome
-from edgesdk.runtime.results import ResultStore, ResultStream
 from edgesdk.runtime.shm_cleanup import remove_stale
 from edgesdk.sinks import Sink
-from edgesdk.snapshot import ApplicationHealth, MembershipView, NodeSnapshot, PoolView, Preview
+from edgesdk.support.records import RunSummary, SinkStats
+from edgesdk.support.snapshot import (
+    ApplicationHealth,
+    MembershipView,
+    NodeSnapshot,
+    PoolView,
+    Preview,
+)
 
 __all__ = ["Node", "Observer"]
 
@@ -257,7 +263,7 @@ class Node(DeprecatedNodeMembers):
 
         Args:
             progress: Receives progress reports (see
-                :class:`~edgesdk.runtime.model_manager.Progress`).
+                :class:`~edgesdk.runtime.models.manager.Progress`).
             cancel: Set it from another thread to make this method raise Cancelled.
         """
         cancel = cancel or threading.Event()

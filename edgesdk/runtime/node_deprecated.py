@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
-from edgesdk import deprecated
 from edgesdk.errors import Cancelled, UsageError
+from edgesdk.support import deprecated
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
-    from edgesdk.runtime.emulator import EmulatedDevice
     from edgesdk.runtime.inference_service import ClusterMember
+    from edgesdk.runtime.models.emulator import EmulatedDevice
     from edgesdk.runtime.node import Node
     from edgesdk.runtime.node_spec import NodeSpec
 

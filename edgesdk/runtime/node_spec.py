@@ -18,8 +18,12 @@ from edgesdk.config import state_directory as state_directory
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application, compile_applications, load_application
 from edgesdk.graph.plan import Card, ExecutionPlan
-from edgesdk.isolation.applications import ApplicationWorkers, IsolatedApplication, is_isolated
 from edgesdk.models import default_cache
+from edgesdk.runtime.isolation.applications import (
+    ApplicationWorkers,
+    IsolatedApplication,
+    is_isolated,
+)
 
 log = logging.getLogger(__name__)
 

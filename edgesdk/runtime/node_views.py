@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
-from edgesdk.records import (
+from edgesdk.runtime.pipeline.camera import CameraFeed
+from edgesdk.runtime.pipeline.results import ResultStream
+from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
     CameraSummary,
@@ -18,9 +20,7 @@ from edgesdk.records import (
     RunSummary,
     map_pictures,
 )
-from edgesdk.runtime.camera import CameraFeed
-from edgesdk.runtime.results import ResultStream
-from edgesdk.snapshot import CameraView, DeviceView, NodeSnapshot, OperatorView
+from edgesdk.support.snapshot import CameraView, DeviceView, NodeSnapshot, OperatorView
 
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node

@@ -15,16 +15,16 @@ from edgesdk.capture.source import Kind
 from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.isolation.proxies import WorkerStep
-from edgesdk.runtime.camera import CameraFeed, rates_needed, slots_needed
-from edgesdk.runtime.identities import NodeIdentities
-from edgesdk.runtime.ledger import Ledger
-from edgesdk.runtime.model_session import KnownModel
+from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.isolation.proxies import WorkerStep
+from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
-from edgesdk.runtime.operator_state import States, restore
-from edgesdk.runtime.pipeline import CameraPipeline, FrameHistory
-from edgesdk.runtime.pipeline_stages import StageClock, StageGraph
-from edgesdk.runtime.results import ResultStore, ResultStream
+from edgesdk.runtime.pipeline.camera import CameraFeed, rates_needed, slots_needed
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory
+from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.runtime.pipeline.operator_state import States, restore
+from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
+from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink
 
@@ -42,7 +42,8 @@ _UNCODED = (Kind.RING, Kind.GST, Kind.SYNTHETIC)
 
 @runtime_checkable
 class ReloadableHistory(FrameHistory, Protocol):
-    """A :class:`~edgesdk.runtime.pipeline.FrameHistory` that follows the configuration.
+    """A :class:`~edgesdk.runtime.pipeline.camera_pipeline.FrameHistory` that follows the
+    configuration.
 
     ``prepare`` may wait for the disk, and returns the folder of each camera that is to be recorded.
     ``apply`` puts them in force, on the dispatcher. ``wants_retry``: a folder that was unavailable

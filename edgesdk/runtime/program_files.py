@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from edgesdk.errors import ProgramError
 from edgesdk.graph.application import program_folder
-from edgesdk.private_keys import holds_private_key
+from edgesdk.support.private_keys import holds_private_key
 
 MAX_PROGRAM_BYTES = 512 << 20
 MAX_PROGRAM_FILES = 2000

@@ -19,14 +19,14 @@ from typing import Annotated, Any
 import msgspec
 
 from edgesdk.errors import ConfigError, ProgramError
-from edgesdk.files import write_atomically
 from edgesdk.runtime.program_files import (
     MAX_PROGRAM_BYTES,
     MAX_PROGRAM_FILES,
     is_secret,
     select_files,
 )
-from edgesdk.stores import check_folder, mark_folder
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_folder, mark_folder
 
 UPLOADED_FOLDER = "programs"
 """The folder in a node's state for the programs of ``edgesdk manage`` and portal jobs."""

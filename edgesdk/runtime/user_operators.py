@@ -22,13 +22,13 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.frames import FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.inference.host import processor
-from edgesdk.isolation.proxies import WorkerOperator
 from edgesdk.models.wire import travels
-from edgesdk.runtime.executor import Executor
-from edgesdk.runtime.operator_threads import UserOperatorRunner as UserOperatorRunner
-from edgesdk.runtime.operator_threads import run_call as run_call
-from edgesdk.runtime.pipeline_stages import thread_of
-from edgesdk.runtime.request import Execution, OperatorCall, Outcome, version_of
+from edgesdk.runtime.execution.executor import Executor
+from edgesdk.runtime.execution.operator_threads import UserOperatorRunner as UserOperatorRunner
+from edgesdk.runtime.execution.operator_threads import run_call as run_call
+from edgesdk.runtime.execution.request import Execution, OperatorCall, Outcome, version_of
+from edgesdk.runtime.isolation.proxies import WorkerOperator
+from edgesdk.runtime.pipeline.stages import thread_of
 
 # The initial cost of an operator that has never run. A high value would keep it from being tried.
 _GUESS_NS = 50_000_000
@@ -42,7 +42,7 @@ class RemoteOperator:
     """Runs the stateless custom operator *planned* for any camera of a cluster. Thread-safe.
 
     *run* executes a function on the application's thread, and returns its result or raises its
-    exception. Implements :class:`~edgesdk.runtime.request.Runnable`.
+    exception. Implements :class:`~edgesdk.runtime.execution.request.Runnable`.
     """
 
     max_batch = 1

@@ -6,9 +6,9 @@ and HTTP libraries are imported only when such a sink is opened.
 
 from typing import TYPE_CHECKING
 
-from edgesdk import deprecated
 from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink, SinkSet, WriterUnavailable
 from edgesdk.sinks.outbox import OutboxEntry
+from edgesdk.support import deprecated
 
 __all__ = [
     "CallbackSink",

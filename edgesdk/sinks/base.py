@@ -20,11 +20,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from edgesdk import deprecated
 from edgesdk.errors import EdgeError, SinkError, UsageError
-from edgesdk.records import ResultRecord, SinkState, SinkStats, encode, record_id
-from edgesdk.redaction import redact, redact_url
 from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxCounts, OutboxEntry, OutboxLimits
+from edgesdk.support import deprecated
+from edgesdk.support.records import ResultRecord, SinkState, SinkStats, encode, record_id
+from edgesdk.support.redaction import redact, redact_url
 
 Record = ResultRecord | Mapping[str, Any]
 

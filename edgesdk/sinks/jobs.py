@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.files import free_bytes
-from edgesdk.records import ResultRecord, SinkStats
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.support.files import free_bytes
+from edgesdk.support.records import ResultRecord, SinkStats
 
 BATCH_BYTES = 8 << 20
 _BATCH_RECORDS = 4096
@@ -24,7 +24,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 class ResultBatch(msgspec.Struct, frozen=True, kw_only=True):
     """The next results of a job, oldest first.
 
-    records: :class:`~edgesdk.records.ResultRecord` values in msgpack, with images as bytes.
+    records: :class:`~edgesdk.support.records.ResultRecord` values in msgpack, with images as bytes.
     offset: pass it in the next request to acknowledge these records.
     left: the number of records still pending after these.
     discarded: records discarded for lack of space since the node started.

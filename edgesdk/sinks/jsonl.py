@@ -23,10 +23,10 @@ from typing import Any
 import msgspec
 
 from edgesdk.errors import SinkError
-from edgesdk.records import CaptureTime, ResultRecord, encode, map_pictures
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.sinks.rotation import Rotation, delete_oldest, rotate, rotated_files
+from edgesdk.support.records import CaptureTime, ResultRecord, encode, map_pictures
 
 log = logging.getLogger(__name__)
 

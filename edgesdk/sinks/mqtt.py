@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import SinkError, UsageError
-from edgesdk.redaction import credentials, redact_url
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.mqtt_broker import MqttBroker
 from edgesdk.sinks.outbox import DiskOutbox, OutboxEntry, OutboxLimits
+from edgesdk.support.redaction import credentials, redact_url
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client

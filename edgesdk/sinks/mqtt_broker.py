@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from edgesdk.errors import UsageError
-from edgesdk.redaction import redact_url, split_url
+from edgesdk.support.redaction import redact_url, split_url
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client

@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.errors import SinkError
-from edgesdk.files import is_disk_full
-from edgesdk.redaction import redact
-from edgesdk.stores import check_database
+from edgesdk.support.files import is_disk_full
+from edgesdk.support.redaction import redact
+from edgesdk.support.stores import check_database
 
 _log = logging.getLogger("edgesdk.store")
 

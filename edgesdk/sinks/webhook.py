@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from edgesdk.errors import UsageError
-from edgesdk.redaction import credentials, redact_url, split_url
 from edgesdk.sinks.base import THREAD_NAME, DeliveryReport, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.outbox import DiskOutbox, OutboxEntry, OutboxLimits
+from edgesdk.support.redaction import credentials, redact_url, split_url
 
 if TYPE_CHECKING:
     import httpx

@@ -30,7 +30,6 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from edgesdk import deprecated
 from edgesdk.errors import (
     Cancelled,
     CardError,
@@ -55,6 +54,7 @@ from edgesdk.inference import (
 )
 from edgesdk.inference.host import resident_bytes
 from edgesdk.inference.session import close, samples
+from edgesdk.support import deprecated
 from edgesdk.testing import models as small
 
 __all__ = [

@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 from edgesdk.backends import coral
 
-from edgesdk.diagnostics import trials
-from edgesdk.diagnostics.trials import try_devices
 from edgesdk.errors import (
     BackendError,
     BackendUnavailable,
@@ -22,8 +20,10 @@ from edgesdk.errors import (
 from edgesdk.inference import ModelFile, Session, open_session
 from edgesdk.inference.session import samples
 from edgesdk.models.card import load_card
-from edgesdk.models.card_draft import write_draft
-from edgesdk.models.verify import check
+from edgesdk.models.drafting.card_draft import write_draft
+from edgesdk.models.validation.verify import check
+from edgesdk.node.diagnostics import trials
+from edgesdk.node.diagnostics.trials import try_devices
 from edgesdk.testing.models import tflite_cnn, tflite_custom_operator, tflite_relu
 from tests.backends import edgetpu
 

@@ -12,8 +12,8 @@ from onnx import helper
 from edgesdk.inference import Device, discovery
 from edgesdk.inference.backend import Support
 from edgesdk.models.card import ModelCard, load_card
-from edgesdk.runtime.cpu_comparison import compare_with_cpu
-from edgesdk.runtime.model_session import ModelLoader
+from edgesdk.runtime.models.cpu_comparison import compare_with_cpu
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.testing.devices import StandInBackend
 from edgesdk.testing.models import onnx_file
 

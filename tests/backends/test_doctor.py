@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from edgesdk.diagnostics import accelerators as doctor_accelerators
-from edgesdk.diagnostics.accelerators import check_accelerators
-from edgesdk.diagnostics.system import check_machine
+from edgesdk.fleet.profiling.bench import BenchDocument
 from edgesdk.inference.host import processor
-from edgesdk.models.verify import VerifyResult
-from edgesdk.profiling.bench import BenchDocument
-from edgesdk.records import Check
+from edgesdk.models.validation.verify import VerifyResult
+from edgesdk.node.diagnostics import accelerators as doctor_accelerators
+from edgesdk.node.diagnostics.accelerators import check_accelerators
+from edgesdk.node.diagnostics.system import check_machine
+from edgesdk.support.records import Check
 from edgesdk.testing import models
 
 

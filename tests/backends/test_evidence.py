@@ -11,14 +11,14 @@ import onnx
 import pytest
 from edgesdk.backends import coral
 
-from edgesdk.diagnostics import trials
-from edgesdk.diagnostics.accelerators import check_accelerators
-from edgesdk.diagnostics.conformance import check_conformance
 from edgesdk.inference import Device, discovery, get_backend
 from edgesdk.inference.selftest import self_test_of
 from edgesdk.models import ModelRegistry
 from edgesdk.models.card import load_card
-from edgesdk.runtime.model_session import ModelLoader
+from edgesdk.node.diagnostics import trials
+from edgesdk.node.diagnostics.accelerators import check_accelerators
+from edgesdk.node.diagnostics.conformance import check_conformance
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.testing.devices import StandInBackend
 from edgesdk.testing.models import TfliteWriter, onnx_cnn
 from tests.backends import edgetpu

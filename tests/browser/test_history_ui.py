@@ -10,10 +10,10 @@ import pytest
 from playwright.sync_api import expect
 
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.page import PastPage
-from edgesdk.history.verdicts import read_verdicts
+from edgesdk.history.store.frame_annotations import read_verdicts
+from edgesdk.history.web_view import PastPage
+from edgesdk.node.web import WebServer
 from edgesdk.runtime import Node
-from edgesdk.web import WebServer
 from tests.browser.conftest import assert_fits
 from tests.history.conftest import NEVER, film, walkers  # noqa: F401
 from tests.history.scenes import SIZE, record, seen, store_tracks

@@ -3,10 +3,10 @@
 from msgspec.structs import replace
 from playwright.sync_api import expect
 
-from edgesdk.snapshot import BoxView, PoolView
-from edgesdk.web import WebServer
+from edgesdk.node.web import WebServer
+from edgesdk.support.snapshot import BoxView, PoolView
 from tests.browser.conftest import assert_fits
-from tests.web.conftest import SceneNode
+from tests.node.web.conftest import SceneNode
 
 
 class BlindPool(SceneNode):

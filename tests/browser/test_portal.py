@@ -15,11 +15,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from edgesdk.errors import ProgramError
-from edgesdk.portal.camera_list import read_camera_list
-from edgesdk.scripts.sandbox import check_sandbox
-from edgesdk.web.server import HttpServer
+from edgesdk.fleet.portal.lists.reader import read_camera_list
+from edgesdk.runtime.scripts.sandbox import check_sandbox
+from edgesdk.support.web.server import HttpServer
 from tests.browser.conftest import assert_fits
-from tests.portal.conftest import portal  # noqa: F401
+from tests.fleet.portal.conftest import portal  # noqa: F401
 
 PASSWORD = "a long password"
 MARKUP = "<img src=x onerror=alert(1)>"

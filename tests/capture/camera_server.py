@@ -16,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import cv2
 import numpy as np
 
-from edgesdk.capture.synthetic import scene
+from edgesdk.capture.readers.synthetic import scene
 
 parser = argparse.ArgumentParser()
 parser.add_argument("port", type=int)

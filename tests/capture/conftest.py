@@ -22,12 +22,12 @@ from numpy.typing import NDArray
 
 from edgesdk.capture import CameraStatus, CaptureSupervisor, parse_source, supervisor
 from edgesdk.capture.fork_server import ForkServer
-from edgesdk.capture.picture import SPARE_BYTES, DecodedPicture, row_bytes
-from edgesdk.capture.synthetic import scene
+from edgesdk.capture.frames import SPARE_BYTES, DecodedPicture, row_bytes
+from edgesdk.capture.readers.synthetic import scene
 from edgesdk.capture.worker import open_reader
 from edgesdk.core.ring import Frame, RingMissing, RingReader
 from edgesdk.errors import RingStale
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE
 
 HERE = Path(__file__).parent

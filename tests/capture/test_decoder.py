@@ -8,8 +8,9 @@ from typing import Any
 import av
 import pytest
 
-from edgesdk.capture import decoder, parse_source
-from edgesdk.capture.ffmpeg_reader import FFmpegReader
+from edgesdk.capture import parse_source
+from edgesdk.capture.readers import decoder
+from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
 from .conftest import Cameras
 
@@ -40,7 +41,7 @@ def chips(monkeypatch: pytest.MonkeyPatch) -> dict[str, Chip]:
     """The chips of this machine, by interface, in the order in which they are tried."""
     found: dict[str, Chip] = {}
     monkeypatch.setattr(
-        "edgesdk.capture.ffmpeg_reader.interfaces_here",
+        "edgesdk.capture.readers.ffmpeg.interfaces_here",
         lambda: [decoder.Interface(name, "") for name in found],
     )
     monkeypatch.setattr(

@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.decoder import VideoDecoder
-from edgesdk.capture.ffmpeg_reader import FFmpegReader
-from edgesdk.capture.picture import (
+from edgesdk.capture.frames import (
     SPARE_BYTES,
     DecodedPicture,
     FrameConverter,
     luma_row_bytes,
     row_bytes,
 )
+from edgesdk.capture.readers.decoder import VideoDecoder
+from edgesdk.capture.readers.ffmpeg import FFmpegReader
 from edgesdk.core.yuv import YuvImage
 
 FRAMES, GOP = 60, 10
@@ -103,7 +103,7 @@ def test_i420_shows_the_same_image_as_bgr(
 ) -> None:
     frame = gradient(202, 150, form)
     frame.colorspace, frame.color_range = space, full
-    monkeypatch.setattr("edgesdk.capture.picture._side_data", lambda _: (turn, -1))
+    monkeypatch.setattr("edgesdk.capture.frames._side_data", lambda _: (turn, -1))
     picture = FrameConverter().picture(frame, aspect=aspect)
     difference = np.abs(i420(picture).to_bgr().astype(int) - bgr(picture))
     assert difference.mean() < 2

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.capture.gstreamer_reader import FROM_NVIDIA, TAIL, completed
+from edgesdk.capture.readers.gstreamer import FROM_NVIDIA, TAIL, completed
 
 from .conftest import Cameras
 

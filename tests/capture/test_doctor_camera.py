@@ -10,7 +10,7 @@ import pytest
 
 from edgesdk.capture import onvif
 from edgesdk.cli.doctor import examine_camera
-from edgesdk.diagnostics.camera import CameraDoctorDocument
+from edgesdk.node.diagnostics.camera import CameraDoctorDocument
 
 from .conftest import Server
 from .onvif_camera import onvif_camera
@@ -44,7 +44,7 @@ def no_onvif(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_camera_that_works_is_said_to(
     lasting_server: Server, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.diagnostics.camera.LOOK_SECONDS", 0.3)
+    monkeypatch.setattr("edgesdk.node.diagnostics.camera.LOOK_SECONDS", 0.3)
     found = examine(f"http://admin:s3cret@127.0.0.1:{lasting_server.port}/stream", capsys)
     assert found.ready
     assert states(found) == dict.fromkeys(("connection", "login", "stream", "pictures"), "ok")
@@ -74,7 +74,7 @@ def test_where_the_path_is_wrong_the_addresses_of_known_makes_are_tried(
 ) -> None:
     shutil.copy(videos["h264"], tmp_path / "main.mp4")
     known = {"Known": "/main.mp4", "Other": "/none.mp4"}
-    monkeypatch.setattr("edgesdk.diagnostics.camera.ADDRESSES", {"rtsp": known})
+    monkeypatch.setattr("edgesdk.node.diagnostics.camera.ADDRESSES", {"rtsp": known})
     rtsp.start()
     found = examine(f"rtsp://admin:s3cret@127.0.0.1:{rtsp.port}/wrong.mp4", capsys)
     assert states(found)["stream"] == "broken"

@@ -14,8 +14,8 @@ import av
 import numpy as np
 import pytest
 
+from edgesdk.capture.readers.synthetic import read_index, scene
 from edgesdk.capture.status import CameraState
-from edgesdk.capture.synthetic import read_index, scene
 from edgesdk.core.ring import ColourRange, ColourSpace, Frame, PixelFormat, RingReader
 from edgesdk.errors import CaptureError
 from tests.waiting import wait_for

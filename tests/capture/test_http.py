@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from edgesdk.capture.picture import CameraRefusal
-from edgesdk.capture.synthetic import read_index
+from edgesdk.capture.frames import CameraRefusal
+from edgesdk.capture.readers.synthetic import read_index
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import CaptureError
 

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.picture import CameraRefusal
+from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.worker import open_reader
 from edgesdk.errors import CaptureError
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from edgesdk.capture import parse_source, private_network
-from edgesdk.capture.ffmpeg_open import open_container
-from edgesdk.capture.rtsp_relay import open_public_rtsp
+from edgesdk.capture.readers.ffmpeg_open import open_container
+from edgesdk.capture.readers.rtsp_relay import open_public_rtsp
 from edgesdk.errors import CaptureError
 
 from .conftest import Server, pictures

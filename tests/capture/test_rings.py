@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from edgesdk.capture.synthetic import read_index
+from edgesdk.capture.readers.synthetic import read_index
 from edgesdk.core.ring import RingMissing, unlink
 
 from .conftest import Cameras
@@ -20,7 +20,7 @@ from .conftest import Cameras
 FIRMWARE = """
 import sys, time
 import numpy as np
-from edgesdk.capture.synthetic import scene
+from edgesdk.capture.readers.synthetic import scene
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 name, width, height, frames = sys.argv[1], *map(int, sys.argv[2:])
 drawn, image = scene(1, width, height), np.empty((height, width, 3), np.uint8)

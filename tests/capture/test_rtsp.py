@@ -15,10 +15,10 @@ import av
 import pytest
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.ffmpeg_reader import FFmpegReader
-from edgesdk.capture.login import _messages
-from edgesdk.capture.picture import CameraRefusal
-from edgesdk.capture.synthetic import read_index
+from edgesdk.capture.authentication import _messages
+from edgesdk.capture.frames import CameraRefusal
+from edgesdk.capture.readers.ffmpeg import FFmpegReader
+from edgesdk.capture.readers.synthetic import read_index
 
 from .conftest import Cameras, Server, decode, pictures
 from .test_odd_cameras import DIGEST, answer, camera, has_basic, has_digest

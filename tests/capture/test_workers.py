@@ -17,7 +17,7 @@ import pytest
 
 from edgesdk.capture import CaptureSupervisor, parse_source, supervisor
 from edgesdk.capture.fork_server import ForkServer
-from edgesdk.capture.synthetic import read_index
+from edgesdk.capture.readers.synthetic import read_index
 from edgesdk.core.ring import Frame, RingMissing, RingReader, RingWriter
 from edgesdk.errors import UsageError
 from tests.waiting import PATIENCE, wait_for

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE
 
 LIVE = "synthetic:?width=128&height=96&fps=40&seed={}"

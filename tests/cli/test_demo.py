@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 from edgesdk.cli.demo import demo_lines
-from edgesdk.demo.report import fresh_results
-from edgesdk.demo.scenes import SCENES
-from edgesdk.records import DemoSummary
+from edgesdk.node.demo.report import fresh_results
+from edgesdk.node.demo.scenes import SCENES
+from edgesdk.support.records import DemoSummary
 from tests.waiting import wait_for
 
 NO_NETWORK = 6

@@ -9,14 +9,14 @@ from rich.console import Console
 
 from edgesdk.cli import display
 from edgesdk.cli.display import FrameRates, progress_display, render, summary_lines
-from edgesdk.records import (
+from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
     FrameCounts,
     LatencyMs,
     RunSummary,
 )
-from edgesdk.snapshot import CameraView, NodeSnapshot
+from edgesdk.support.snapshot import CameraView, NodeSnapshot
 
 CAMERAS = ("front-door", "loading-dock", "yard")
 

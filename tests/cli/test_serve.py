@@ -11,11 +11,11 @@ import pytest
 
 from edgesdk.cli import serve
 from edgesdk.cli.serve import join_command
-from edgesdk.cluster.join import JoinToken
+from edgesdk.cluster.enrolment.join import JoinToken
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError
-from edgesdk.integrations import pool_setup
-from edgesdk.integrations.pool_setup import write_config
+from edgesdk.integrations.pool import setup as pool_setup
+from edgesdk.integrations.pool.setup import write_config
 
 
 def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:

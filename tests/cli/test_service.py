@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from edgesdk.config import load_config
-from edgesdk.host import service
-from edgesdk.host.service import service_unit
-from edgesdk.host.unit import example_unit
+from edgesdk.node.host import service
+from edgesdk.node.host.service import service_unit
+from edgesdk.node.host.unit import example_unit
 
 
 @pytest.fixture

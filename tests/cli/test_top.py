@@ -6,7 +6,7 @@ from msgspec import structs
 from rich.console import Console
 
 from edgesdk.cli.top import pool_table
-from edgesdk.snapshot import BoxView, ClientView, PoolView
+from edgesdk.support.snapshot import BoxView, ClientView, PoolView
 
 POOL = PoolView(
     boxes=(

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.transport import request
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import EdgeError
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE, wait_for
 
 __all__ = ["Agent", "Cluster"]

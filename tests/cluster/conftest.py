@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509 import load_pem_x509_certificate
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.pki_certificates import make_revocation_list
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.certificates import make_revocation_list
+from edgesdk.cluster.pki.credentials import Credentials
 from tests.cluster.transport_nodes import Recorder
 from tests.cluster.transport_processes import NodeProcess
 

@@ -15,8 +15,8 @@ from edgesdk.balance.messages import (
     WatchMessage,
     unpack,
 )
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import IncomingGroup, Peer, Transport
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import IncomingGroup, Peer, Transport
 
 __all__ = ["Impostor"]
 

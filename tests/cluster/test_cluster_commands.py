@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from edgesdk.cli.main import main
-from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.pki.credentials import Credentials
 from tests.cluster.transport_processes import NodeProcess
 
 

@@ -22,8 +22,8 @@ from edgesdk.cluster.discovery import (
     nearest_first,
     read_txt,
 )
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import PATIENCE, wait_for
 
@@ -153,7 +153,7 @@ def test_all_addresses_but_loopback_are_used_and_the_nearest_of_a_peer_is_tried(
 def test_a_node_whose_address_or_link_changes_is_found_again(cluster):
     watch = (
         "import sys,time,json\n"
-        "from edgesdk.cluster.pki import Credentials\n"
+        "from edgesdk.cluster.pki.credentials import Credentials\n"
         "from edgesdk.cluster.discovery import Discovery\n"
         "d=Discovery(Credentials.load(sys.argv[1]),'0.0.0.0',int(sys.argv[2]),look_seconds=0.2,"
         "found=lambda n: print(json.dumps(n.addresses),flush=True))\n"

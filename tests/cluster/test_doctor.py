@@ -7,13 +7,13 @@ import time
 
 import pytest
 
-from edgesdk.cluster import tls
 from edgesdk.cluster.diagnosis import check_two_nodes, diagnose
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
-from edgesdk.cluster.transport import Handler
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport import tls
+from edgesdk.cluster.transport.endpoint import Handler
 from edgesdk.errors import ClusterError
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 
 
 def checks(report):

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from edgesdk.balance.messages import Offer
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import NodeClient
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import NodeClient
 from edgesdk.errors import PeerError
 from edgesdk.models import ModelRegistry, load_card
 from tests.cluster.agents import Agent, Cluster, ledger_closes

@@ -11,7 +11,7 @@ import pytest
 
 from edgesdk.cluster.administration import push_revocations
 from edgesdk.cluster.diagnosis import diagnose
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from tests.cluster.conftest import Cluster
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.cluster.transport_processes import NodeProcess

@@ -12,11 +12,11 @@ import sys
 
 import pytest
 
-from edgesdk.assembly.member import member_of
-from edgesdk.cluster.transport import Transport
+from edgesdk.cluster.transport.endpoint import Transport
 from edgesdk.config import parse_config
 from edgesdk.errors import BundleError, UsageError
-from edgesdk.listen import parse_member_listen
+from edgesdk.node.member import member_of
+from edgesdk.support.listen import parse_member_listen
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import PATIENCE, wait_for
 

@@ -13,13 +13,13 @@ import pytest
 
 from edgesdk.balance import CancelGroup, SendGroup
 from edgesdk.cluster.member import Member
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.status import MemberStatus
 from edgesdk.config import parse_config
-from edgesdk.listen import free_port
 from edgesdk.models import load_card
 from edgesdk.runtime import Node
+from edgesdk.support.listen import free_port
 from tests.cluster.agents import APPLICATION
 from tests.waiting import wait_for
 
@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[2]
 PEER = """
 import sys, time
 sys.path.append({root!r})  # behind the installed edgesdk, which has the native module
-from edgesdk.cluster.pki import Credentials
+from edgesdk.cluster.pki.credentials import Credentials
 from tests.cluster.impostor import Impostor
 with Impostor(Credentials.load({bundle!r}), {model}, [("127.0.0.1", {port})]):
     print("up", flush=True)

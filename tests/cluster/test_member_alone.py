@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
-from edgesdk.cluster.codec import ModelGroupCodec
 from edgesdk.cluster.member import Member
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.offload.codec import ModelGroupCodec
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import parse_config
 from edgesdk.core.sched import Scheduler
-from edgesdk.listen import free_port
 from edgesdk.runtime import Node
+from edgesdk.support.listen import free_port
 from tests.cluster.agents import APPLICATION
 from tests.waiting import wait_for
 

@@ -8,9 +8,16 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from edgesdk.cluster.codec_pictures import EncodedPicture, GroupHeader
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import CallFailure, GroupCall, IncomingGroup, Peer, Reply, Transport
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import (
+    CallFailure,
+    GroupCall,
+    IncomingGroup,
+    Peer,
+    Reply,
+    Transport,
+)
+from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
 from tests.waiting import PATIENCE
 
 SECOND = 1_000_000_000

@@ -19,8 +19,8 @@ from typing import Any
 import psutil
 
 from edgesdk.cluster.discovery import Discovery
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import IncomingGroup, Transport, TransportLimits
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import IncomingGroup, Transport, TransportLimits
 
 ECHO, KEEP, SLOW, CRASH = b"e", b"k", b"s", b"x"
 SECOND = 1_000_000_000

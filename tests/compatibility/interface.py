@@ -47,6 +47,7 @@ MODULES = (
     "edgesdk.inference.selftest",
     "edgesdk.inference.session",
     "edgesdk.models",
+    "edgesdk.node",
     "edgesdk.planner",
     "edgesdk.programs",
     "edgesdk.runtime",
@@ -188,9 +189,9 @@ def _mocked(function: Callable[..., Any], **given: Any) -> Any:
 
 def routes() -> Facts:
     """Methods and paths of the node, the portal and the CodeProject.AI server."""
+    from edgesdk.fleet.portal.app import make_portal_app
     from edgesdk.integrations.codeproject import make_codeproject_app
-    from edgesdk.portal.app import make_portal_app
-    from edgesdk.web.app import make_app
+    from edgesdk.node.web.app import make_app
 
     servers = {
         "node": _mocked(make_app, host="localhost", past=mock.MagicMock()),
@@ -208,7 +209,7 @@ def routes() -> Facts:
 
 def metrics() -> Facts:
     """Names, types and labels of the Prometheus metrics."""
-    from edgesdk.web.metrics import make_registry
+    from edgesdk.node.web.metrics import make_registry
 
     facts: Facts = {}
     for family in _mocked(make_registry).collect():
@@ -221,7 +222,7 @@ def metrics() -> Facts:
 
 def mqtt() -> Facts:
     """Topics and Home Assistant entities of a node called ``cam1``, as a mock client sees them."""
-    from edgesdk.integrations.home_assistant import HomeAssistant
+    from edgesdk.integrations.home_assistant.publisher import HomeAssistant
     from edgesdk.sinks.mqtt import MqttSink
 
     pool = mock.MagicMock(blind="", per_second=0, in_time=None)
@@ -301,7 +302,7 @@ def operators() -> Facts:
 
 def documents() -> Facts:
     """Keys of the configuration and of model cards, and fields of the JSON documents."""
-    from edgesdk.schemas import DOCUMENTS, schema
+    from edgesdk.cli.schemas import DOCUMENTS, schema
 
     def fields(path: str, part: Facts, definitions: Facts) -> Iterator[str]:
         if "$ref" in part:

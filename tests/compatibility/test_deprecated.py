@@ -21,7 +21,6 @@ from edgesdk.capture import CameraStatus
 from edgesdk.cli import sim_deprecated
 from edgesdk.config import Config, NodeConfig
 from edgesdk.core.sched import Scheduler
-from edgesdk.deprecated import DEPRECATED, MOVED
 from edgesdk.inference import Caps, Quantisation
 from edgesdk.models import Codec, ModelCard, load_card
 from edgesdk.planner import solve
@@ -33,6 +32,7 @@ from edgesdk.sim.workload import case, draw
 from edgesdk.sinks import Sink
 from edgesdk.sinks.base import DeliveryReport
 from edgesdk.sinks.outbox import Outbox, OutboxLimits
+from edgesdk.support.deprecated import DEPRECATED
 from edgesdk.testing.conformance import BackendConformance, ConformanceModels
 from tests.waiting import PATIENCE, wait_for
 
@@ -346,14 +346,3 @@ def test_sim_simulates_a_day(in_process, monkeypatch) -> None:
     }
     assert all(row["usd"] > 0 and row["eta"] for row in document["policies"])
     assert in_process("sim", "--day", "--zones", "east")[0] == 2
-
-
-@pytest.mark.parametrize("old", MOVED)
-def test_a_moved_module_keeps_its_names(old: str) -> None:
-    module = importlib.import_module(old)
-    for home in map(importlib.import_module, MOVED[old]):
-        own = [n for n, v in vars(home).items() if getattr(v, "__module__", "") == home.__name__]
-        for name in set(own) - vars(module).keys():
-            with pytest.warns(DeprecationWarning, match=f"{old}.{name} is deprecated"):
-                assert getattr(module, name) is getattr(home, name)
-    assert not hasattr(module, "no_such_name")

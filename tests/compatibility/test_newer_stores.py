@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import EdgeError, SinkError
+from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
-from edgesdk.provision.budget import Account
 from edgesdk.runtime import agent
-from edgesdk.runtime.identities import NodeIdentities, _read_travel
-from edgesdk.runtime.ladders import read_ladders, write_ladders
-from edgesdk.runtime.ledger import Journal
+from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.pipeline.identities import NodeIdentities, _read_travel
+from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.runtime.programs import ProgramStore
-from edgesdk.runtime.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
-from edgesdk.stores import FOLDER_MARK
+from edgesdk.support.stores import FOLDER_MARK
 from tests.waiting import PATIENCE
 
 REFUSAL = "has format version 2, but this edgesdk reads up to version 1"

@@ -21,34 +21,34 @@ import msgspec
 import pytest
 from cryptography import x509
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.config import load_config
 from edgesdk.deployment.store import DeploymentStore
-from edgesdk.durations import DiskSpace
+from edgesdk.fleet.control.budget import Account
+from edgesdk.fleet.control.handovers import HandoverJournal
+from edgesdk.fleet.portal.server import run_portal
+from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
-from edgesdk.history.housekeeping import Housekeeper
-from edgesdk.history.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
-from edgesdk.history.verdicts import read_verdicts
-from edgesdk.integrations.home_assistant_identity import DeviceIdentity
-from edgesdk.integrations.pool_setup import write_config
+from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.frame_annotations import read_verdicts
+from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
+from edgesdk.integrations.home_assistant.identity import DeviceIdentity
+from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
-from edgesdk.portal.server import run_portal
-from edgesdk.provision.budget import Account
-from edgesdk.provision.fleet_handovers import HandoverJournal
-from edgesdk.provision.pod_authority import PodAuthority
+from edgesdk.node.web.node_accounts import existing_accounts
+from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.agent import recall
-from edgesdk.runtime.identities import NodeIdentities
-from edgesdk.runtime.ladders import read_ladders, write_ladders
-from edgesdk.runtime.ledger import Journal
-from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
+from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.runtime.programs import ProgramStore
-from edgesdk.runtime.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
-from edgesdk.web.node_accounts import existing_accounts
+from edgesdk.support.durations import DiskSpace
 from tests.conftest import records_of
 from tests.waiting import PATIENCE
 

@@ -32,36 +32,37 @@ import httpx
 import msgspec
 import numpy as np
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
-from edgesdk.cluster.transport_peer_state import Peer
+from edgesdk.cluster.transport.peer_state import Peer
 from edgesdk.deployment.records import DeploymentRecord, Release, sign
 from edgesdk.deployment.store import DeploymentStore
-from edgesdk.durations import DiskSpace
+from edgesdk.fleet.control.budget import Account
+from edgesdk.fleet.control.handovers import HandoverJournal
+from edgesdk.fleet.portal.server import run_portal
+from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
-from edgesdk.history.housekeeping import Housekeeper
-from edgesdk.history.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
-from edgesdk.integrations.home_assistant_identity import DeviceIdentity
-from edgesdk.integrations.pool_setup import write_config
+from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
+from edgesdk.integrations.home_assistant.identity import DeviceIdentity
+from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.score_head import ScoreHead
-from edgesdk.portal.server import run_portal
-from edgesdk.provision.budget import Account
-from edgesdk.provision.fleet_handovers import HandoverJournal
-from edgesdk.provision.pod_authority import PodAuthority
-from edgesdk.runtime import agent, ladders, score_heads
-from edgesdk.runtime.identities import NodeIdentities
-from edgesdk.runtime.ledger import Journal
-from edgesdk.runtime.operator_state import OperatorState, StateBundle
-from edgesdk.runtime.pipeline_stages import StageGraph
+from edgesdk.node.web.node_accounts import NodeAccounts
+from edgesdk.runtime import agent
+from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.pipeline import ladders, score_heads
+from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.runtime.pipeline.operator_state import OperatorState, StateBundle
+from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.runtime.programs import ProgramStore, pack_program, upload_program
 from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
-from edgesdk.web.node_accounts import NodeAccounts
+from edgesdk.support.durations import DiskSpace
 
 # Last, so that edgesdk is the installed one.
 sys.path.append(str(Path(__file__).resolve().parents[2]))
@@ -137,8 +138,8 @@ def write_video(path: str) -> None:
 
 def history() -> dict[str, Any]:
     """Video, stored model outputs, results as JSON lines and as Parquet, and an annotation."""
-    from edgesdk.capture.recorder import hour_folder
-    from edgesdk.history.verdicts import Verdict, keep_verdict
+    from edgesdk.capture.recording.recorder import hour_folder
+    from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
 
     Path("cells.onnx").write_bytes(cells_model())
     Path("cells.toml").write_text(CELLS_CARD.format(name="cells", side=SIDE))

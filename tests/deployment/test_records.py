@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.deployment.records import DeploymentRecord, Release, sign
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import MalformedMessage, SinkError

@@ -12,11 +12,11 @@ import pytest
 import edgesdk
 from edgesdk import deployment
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import Config, parse_config
 from edgesdk.deployment import DeploymentReport
 from edgesdk.errors import ConfigError, PeerError, UsageError
-from edgesdk.listen import free_port
+from edgesdk.support.listen import free_port
 from tests.waiting import wait_for
 
 APP = """

@@ -11,10 +11,10 @@ import zipfile
 import pytest
 
 from edgesdk import deployment
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.errors import PeerError, PortalError, ProgramError
-from edgesdk.portal.programs import Programs
-from edgesdk.provision.programs import ProgramSender
+from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.portal.programs import Programs
 from edgesdk.runtime.programs import ProgramStore, pack_program, unpack_program
 from tests.deployment.test_rollout import site  # noqa: F401
 from tests.waiting import wait_for
@@ -131,7 +131,7 @@ def test_manage_reports_what_it_leaves_out(project):
 
 
 def test_the_portal_refuses_a_script_with_a_key(project, monkeypatch):
-    monkeypatch.setattr("edgesdk.portal.programs.check_sandbox", lambda: None)
+    monkeypatch.setattr("edgesdk.fleet.portal.programs.check_sandbox", lambda: None)
     script = f'KEY = """{(project / "ca.key").read_text()}"""\n'
     with pytest.raises(PortalError, match="contains a private key"):
         Programs(project / "scripts").add_script("edges", script.encode())

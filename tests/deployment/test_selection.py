@@ -9,7 +9,7 @@ import os
 import zipfile
 from pathlib import Path
 
-from edgesdk.history.query import CameraRow, ResultTables
+from edgesdk.history.sql.query import CameraRow, ResultTables
 from edgesdk.runtime.programs import ProgramStore, pack_program
 
 

@@ -5,7 +5,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.config import Config, NodeConfig
 from edgesdk.graph.operators import OPERATORS
-from edgesdk.history.query import ResultTables
+from edgesdk.history.sql.query import ResultTables
 
 ZONE = [(0, 0), (1, 0), (1, 1)]
 

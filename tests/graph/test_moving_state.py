@@ -15,7 +15,7 @@ from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import Dwell, LineCount, TrackCount, ZoneCount
 from edgesdk.graph.operators.speed import Speed
 from edgesdk.graph.operators.window import Window
-from edgesdk.runtime.operator_state import MAX_STATE_BYTES
+from edgesdk.runtime.pipeline.operator_state import MAX_STATE_BYTES
 from edgesdk.values import Detections
 
 SECOND = 1_000_000_000

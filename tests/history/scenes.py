@@ -11,7 +11,7 @@ from typing import Any
 import av
 import numpy as np
 
-from edgesdk.capture.recording_files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
+from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from tests.history.stored import HOUR, SECOND
 
 SIZE = 160, 120

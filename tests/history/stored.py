@@ -8,11 +8,11 @@ from pathlib import Path
 
 import numpy as np
 
-from edgesdk.capture.recorder import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
-from edgesdk.durations import parse_space
-from edgesdk.history.housekeeping import Housekeeper
-from edgesdk.history.ownership import CameraFolders, RetentionSettings, owner_id
-from edgesdk.history.values import KeptValue, write_values
+from edgesdk.capture.recording.recorder import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
+from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id
+from edgesdk.history.store.values import KeptValue, write_values
+from edgesdk.support.durations import parse_space
 
 SECOND = 10**9
 HOUR = 3600 * SECOND

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import typer
 
-from edgesdk.assembly.member import member_of
 from edgesdk.cli.forget import forget
 from edgesdk.cli.history import query
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import parse_config
 from edgesdk.errors import HistoryError
+from edgesdk.node.member import member_of
 from edgesdk.runtime.agent import Agent
 from tests.history.stored import NOW, store_result
 from tests.waiting import wait_for

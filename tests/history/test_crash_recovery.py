@@ -8,13 +8,13 @@ import edgesdk as edge
 from edgesdk.config import parse_config
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.node_history import open_history
-from edgesdk.records import encode_line
 from edgesdk.runtime import Node
-from edgesdk.runtime.ledger import End, Journal
-from edgesdk.runtime.results import record
+from edgesdk.runtime.accounting.ledger import End, Journal
+from edgesdk.runtime.pipeline.results import record
 from edgesdk.sinks import RecordWriter
 from edgesdk.sinks.base import SinkSet
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.support.records import encode_line
 from tests.history.stored import NOW, hour_folder
 from tests.waiting import wait_for
 

@@ -17,23 +17,23 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
-from edgesdk.capture.recorder import Recorder, video_name
-from edgesdk.capture.recording_reader import SELECTED_ROW
+from edgesdk.capture.readers.recordings import SELECTED_ROW
+from edgesdk.capture.recording.recorder import Recorder, video_name
 from edgesdk.cli.history import why
 from edgesdk.config import ApplicationConfig, CameraConfig, Config
 from edgesdk.core.ring import FrameProperties, PixelFormat
 from edgesdk.errors import UsageError, WireError
-from edgesdk.history.archive import Archive, parse_moment
-from edgesdk.history.criteria import choose_cameras
-from edgesdk.history.evaluation import evaluate
-from edgesdk.history.fill import FillRequest, _unpack
-from edgesdk.history.foreign import index_recordings
-from edgesdk.history.forgetting import forget_span
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.past import node_of_the_past
-from edgesdk.history.query import QueryResult, ResultTables, combined, pack_hour
 from edgesdk.history.questions import answer_forget, answer_query
-from edgesdk.history.why import explain
+from edgesdk.history.replay.diagnosis import explain
+from edgesdk.history.replay.evaluation import evaluate
+from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.segment_server import FillRequest, _unpack
+from edgesdk.history.retention.deletion import forget_span
+from edgesdk.history.sql.criteria import choose_cameras
+from edgesdk.history.sql.query import QueryResult, ResultTables, combined, pack_hour
+from edgesdk.history.store.archive import Archive, parse_moment
+from edgesdk.history.store.foreign import index_recordings
 from edgesdk.runtime import Node
 from tests.conftest import Cards
 from tests.history.conftest import FRAMES, NEVER, walkers
@@ -234,7 +234,9 @@ def test_why_looks_into_recordings_of_others_too(
 def test_a_killed_recording_lacks_one_picture_at_most(
     film: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)  # a file for each key frame
+    monkeypatch.setattr(
+        "edgesdk.capture.recording.recorder.FILE_SECONDS", 0.0
+    )  # a file for each key frame
     recorder = Recorder(tmp_path / "door")
     live: dict[tuple[str, int], np.ndarray[Any, Any]] = {}
     with av.open(str(film)) as source:
@@ -389,7 +391,7 @@ def test_a_frame_of_a_jpeg_camera_is_kept_as_the_jpeg_that_it_was(tmp_path: Path
 
 
 def test_a_node_that_keeps_nothing_loads_nothing_of_it() -> None:
-    parts = "edgesdk.cli.agent, edgesdk.runtime, edgesdk.cluster.member, edgesdk.web.server"
+    parts = "edgesdk.cli.agent, edgesdk.runtime, edgesdk.cluster.member, edgesdk.support.web.server"
     code = f"import sys, {parts}; print([m for m in sys.modules if 'edgesdk.history' in m])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from edgesdk.cluster.discovery import parse_address
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import request
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError
-from edgesdk.history.archive import SECOND, Archive
-from edgesdk.history.forgetting import forget_span
+from edgesdk.history.retention.deletion import forget_span
+from edgesdk.history.store.archive import SECOND, Archive
 from tests.history.scenes import record
 from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
 

@@ -15,15 +15,15 @@ import numpy as np
 import pytest
 
 from edgesdk.capture import CameraState, CameraStatus, parse_source
-from edgesdk.capture.ffmpeg_reader import FFmpegReader
-from edgesdk.capture.recorder import Recorder
-from edgesdk.capture.recording_files import locked_folder
-from edgesdk.capture.recording_writer import RecordingWriter
+from edgesdk.capture.readers.ffmpeg import FFmpegReader
+from edgesdk.capture.recording.files import locked_folder
+from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.recording.writer import RecordingWriter
 from edgesdk.capture.supervisor import _Camera, _tell_recording
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.history.hour_files import hour_files
-from edgesdk.history.values import ValueWriter
-from tests.history.test_accidents import jpeg
+from edgesdk.history.store.hour_files import hour_files
+from edgesdk.history.store.values import ValueWriter
+from tests.history.test_faults import jpeg
 from tests.waiting import wait_for
 
 GOP = 5
@@ -90,7 +90,7 @@ def test_new_parameter_sets_begin_a_new_file(tmp_path: Path, codec: str) -> None
 def test_sets_that_were_sent_once_are_in_every_file(
     tmp_path: Path, codec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)
+    monkeypatch.setattr("edgesdk.capture.recording.recorder.FILE_SECONDS", 0.0)
     first, *rest = encoded(codec, (128, 96), 2 * GOP)
     units = [first, *((without_sets(codec, data), key) for data, key in rest)]
     assert record(tmp_path, codec, units) == [[128] * GOP] * 2
@@ -101,7 +101,7 @@ def disk_responds(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Video waits for the disk until the event is set."""
     responds, write = threading.Event(), RecordingWriter._write
     monkeypatch.setattr(RecordingWriter, "_write", lambda *entry: responds.wait() and write(*entry))
-    monkeypatch.setattr("edgesdk.capture.recording_writer.QUEUE_BYTES", 100_000)
+    monkeypatch.setattr("edgesdk.capture.recording.writer.QUEUE_BYTES", 100_000)
     yield responds
     responds.set()
 
@@ -143,7 +143,7 @@ def test_a_recorder_closes_although_its_disk_hangs(
 def test_values_that_a_hung_disk_loses_are_counted_and_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.history.values._WAITING", 4)
+    monkeypatch.setattr("edgesdk.history.store.values._WAITING", 4)
     hour = tmp_path / "1970-01-01/00"
     hour.mkdir(parents=True)
     with locked_folder(hour):
@@ -228,8 +228,10 @@ def test_b_frames_keep_their_times_across_files(
             video.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "bgr24")))
         video.mux(stream.encode())
     start_ns = now_ns = 1_790_000_000 * 10**9
-    monkeypatch.setattr("edgesdk.capture.recorder.time", SimpleNamespace(time_ns=lambda: now_ns))
-    monkeypatch.setattr("edgesdk.capture.recorder.FILE_SECONDS", 0.0)
+    monkeypatch.setattr(
+        "edgesdk.capture.recording.recorder.time", SimpleNamespace(time_ns=lambda: now_ns)
+    )
+    monkeypatch.setattr("edgesdk.capture.recording.recorder.FILE_SECONDS", 0.0)
     recorder, taken = Recorder(tmp_path / "door"), {}
     with av.open(str(tmp_path / name)) as video:
         for packet in (packet for packet in video.demux() if packet.size):

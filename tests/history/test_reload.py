@@ -13,7 +13,7 @@ import pytest
 from edgesdk.config import Config, parse_config
 from edgesdk.errors import ConfigError
 from edgesdk.history.node_history import LiveHistory, open_history
-from edgesdk.history.ownership import read_mark
+from edgesdk.history.store.ownership import read_mark
 from edgesdk.runtime import Node
 from tests.history.stored import DAY, store_video
 from tests.waiting import PATIENCE, wait_for

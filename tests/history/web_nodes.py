@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 
 from edgesdk import RunningNode, start_node
-from edgesdk.cluster.pki_authority import Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import parse_config
 from tests.history.scenes import record, store_tracks
 from tests.history.stored import DAY, HOUR, SECOND

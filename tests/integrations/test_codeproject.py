@@ -20,9 +20,9 @@ from edgesdk.errors import EdgeError
 from edgesdk.integrations.codeproject import make_codeproject_app
 from edgesdk.integrations.detection import Answer
 from edgesdk.integrations.servers import IntegrationServers
-from edgesdk.listen import free_port
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
+from edgesdk.support.listen import free_port
 from edgesdk.values import Detections
 from tests.conftest import Cards
 from tests.waiting import wait_for

@@ -6,9 +6,9 @@ from secrets import token_urlsafe
 
 import pytest
 
-from edgesdk.provision.manager import managed_streams
-from edgesdk.provision.plan_input import problem_and_input
-from edgesdk.provision.sources import kubernetes_jobs, kubernetes_settings
+from edgesdk.fleet.control.manager import managed_streams
+from edgesdk.fleet.control.plan_input import problem_and_input
+from edgesdk.fleet.providers.sources import kubernetes_jobs, kubernetes_settings
 from tests.kubernetes.cluster import CHART, EXAMPLE, SERVER
 from tests.waiting import wait_for
 

@@ -12,8 +12,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from edgesdk.cluster.pki import Credentials
-from edgesdk.cluster.transport import request
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import request
 from tests.kubernetes.cluster import CHART, kubectl
 from tests.kubernetes.faults import FaultyProxy
 from tests.kubernetes.site import FPS, Manager, Results, fleet_file, wait_for_move

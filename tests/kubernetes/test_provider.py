@@ -10,9 +10,9 @@ from itertools import pairwise
 import pytest
 
 from edgesdk.errors import ProviderError, UsageError
-from edgesdk.provision.kubernetes import KubernetesJobs
-from edgesdk.provision.kubernetes_api import KubernetesApi
-from edgesdk.provision.kubernetes_objects import KubernetesSettings, PodShape
+from edgesdk.fleet.providers.kubernetes.api import KubernetesApi
+from edgesdk.fleet.providers.kubernetes.objects import KubernetesSettings, PodShape
+from edgesdk.fleet.providers.kubernetes.provider import KubernetesJobs
 from tests.kubernetes.faults import LOST, FaultyProxy
 from tests.waiting import wait_for
 

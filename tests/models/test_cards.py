@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk import toml
 from edgesdk.errors import CardError, DigestMismatch, ModelInvalid, ModelNotFound
 from edgesdk.inference.model_file import fingerprint
 from edgesdk.models import load_card
 from edgesdk.models.card_schema import SsdNms
+from edgesdk.support import toml
 
 GOOD = """
 schema = 1

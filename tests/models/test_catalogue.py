@@ -10,7 +10,7 @@ import pytest
 from edgesdk.errors import NetworkUnavailable
 from edgesdk.inference import LoadOptions, get_backend, open_session
 from edgesdk.models import Codec, ModelCard, ModelRegistry
-from edgesdk.models.verify import verify
+from edgesdk.models.validation.verify import verify
 from edgesdk.values import Detections
 
 NAMES = ("person-ssdlite", "objects-ssd", "face-blazeface", "text-angle")

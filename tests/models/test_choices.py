@@ -17,16 +17,17 @@ import pytest
 import edgesdk as edge
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, HistoryConfig, NodeConfig
 from edgesdk.errors import ModelError, ModelNotFound, UsageError
+from edgesdk.fleet.control.assigner import FleetAssigner
+from edgesdk.fleet.control.models import with_fleet_models
+from edgesdk.fleet.control.observer import ManagedStream
 from edgesdk.graph.ladders import in_classes_of
 from edgesdk.models import ModelRegistry
 from edgesdk.models import registry as registry_module
 from edgesdk.models.remote import MIRROR_VARIABLE
-from edgesdk.provision.fleet_assigner import FleetAssigner
-from edgesdk.provision.fleet_models import with_fleet_models
-from edgesdk.provision.fleet_observer import ManagedStream
-from edgesdk.runtime import Node, model_choice
+from edgesdk.runtime import Node
 from edgesdk.runtime.agent import read_assignments
-from edgesdk.runtime.model_choice import compile_with_choices
+from edgesdk.runtime.models import choice as model_choice
+from edgesdk.runtime.models.choice import compile_with_choices
 from tests.conftest import Cards
 from tests.waiting import PATIENCE
 

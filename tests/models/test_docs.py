@@ -9,9 +9,9 @@ from typing import get_args
 import msgspec
 import pytest
 
-from edgesdk import toml
 from edgesdk.models import load_card
 from edgesdk.models.card_schema import Anchors, Decode, InputTensor, Variant
+from edgesdk.support import toml
 
 TEXT = (Path(__file__).parents[2] / "docs" / "model-cards.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)

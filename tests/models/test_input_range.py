@@ -8,10 +8,10 @@ import pytest
 from ai_edge_litert import schema_py_generated as schema
 
 from edgesdk.inference import Quantisation, discover, open_session
-from edgesdk.integrations.frigate_cards import InputForm, VariantFile, card_document
+from edgesdk.integrations.frigate.cards import InputForm, VariantFile, card_document
 from edgesdk.models import load_card
-from edgesdk.models.card_draft import write_draft
 from edgesdk.models.codec import Codec
+from edgesdk.models.drafting.card_draft import write_draft
 from edgesdk.models.input_range import CAFFE, IMAGENET, PIXELS, UNIT, input_range
 from edgesdk.models.signature import tflite_signature
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.cluster.model_stream import _portable_card
+from edgesdk.cluster.models.stream import _portable_card
 from edgesdk.errors import (
     Cancelled,
     CardError,
@@ -21,7 +21,8 @@ from edgesdk.errors import (
     ModelNotFound,
     NetworkUnavailable,
 )
-from edgesdk.models import ModelCard, ModelRegistry, importing, load_card, remote
+from edgesdk.models import ModelCard, ModelRegistry, load_card, remote
+from edgesdk.models.drafting import importing
 from tests.conftest import colours_model
 from tests.models.file_server import FileServer, file_server
 

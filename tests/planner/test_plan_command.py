@@ -10,7 +10,7 @@ from typing import Any
 import jsonschema
 import pytest
 
-from edgesdk.schemas import schema
+from edgesdk.cli.schemas import schema
 
 ROOT = Path(__file__).parents[2]
 SCENARIOS = ROOT / "edgesdk/planner/data/cam2_scenarios.json"

@@ -7,11 +7,11 @@ import libcloud.pricing
 import pytest
 
 from edgesdk.errors import ConfigError, NetworkUnavailable
+from edgesdk.fleet.providers.cloud.price_list import fetch_prices, price_list_of
 from edgesdk.planner import solve
 from edgesdk.planner.documents import plan_document
 from edgesdk.planner.plan_file import problem_of, read_plan_input
 from edgesdk.planner.prices import builtin_prices, price_list_text, read_prices
-from edgesdk.provision.price_list import fetch_prices, price_list_of
 
 FLEET = """
 [streams.a]

@@ -12,7 +12,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk import load_application
-from edgesdk.capture.synthetic import scene
+from edgesdk.capture.readers.synthetic import scene
 from edgesdk.programs.builtin import find_humans, show_people
 from edgesdk.runtime import Node
 from tests.waiting import PATIENCE

@@ -10,11 +10,11 @@ import numpy as np
 
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.runtime.ledger import Ledger
-from edgesdk.runtime.pipeline import CameraPipeline, Port
-from edgesdk.runtime.pipeline_stages import StageClock, StageGraph
-from edgesdk.runtime.request import Outcome, Request
-from edgesdk.runtime.results import ResultStream
+from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.execution.request import Outcome, Request
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, Port
+from edgesdk.runtime.pipeline.results import ResultStream
+from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.values import Detections
 
 CARD = SimpleNamespace(

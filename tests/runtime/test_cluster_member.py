@@ -21,8 +21,8 @@ from edgesdk.config import (
 )
 from edgesdk.errors import GraphError, PeerFailed
 from edgesdk.runtime import Node
+from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.node_spec import resolve
-from edgesdk.runtime.request import Outcome
 from tests.runtime.peers import Peer, PeerPlacer
 from tests.waiting import PATIENCE, wait_for
 

@@ -12,7 +12,7 @@ import pytest
 from edgesdk.config import Config, parse_config
 from edgesdk.graph import FrameInfo, FrameView
 from edgesdk.runtime import Node
-from edgesdk.runtime.request import OperatorCall
+from edgesdk.runtime.execution.request import OperatorCall
 
 SOURCE = """
 import edgesdk as edge

@@ -19,7 +19,7 @@ from edgesdk.config import Config, NodeConfig, parse_config
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import AdmissionRefused, ModelError
 from edgesdk.runtime import Node
-from edgesdk.runtime.dispatcher import FrameDispatcher
+from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from tests.waiting import PATIENCE
 
 Records = Callable[[Path], list[dict[str, Any]]]
@@ -240,7 +240,7 @@ weight = 2.0
 
 
 def test_web_shows_metrics_and_pictures_of_a_running_node(cards: Any, wait_for: Any) -> None:
-    from edgesdk.web import WebServer
+    from edgesdk.node.web import WebServer
 
     endless = "synthetic:?width=128&height=96&fps=30&seed=3"
     with Node([finder(cards)], {"cam": endless}) as node:

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from edgesdk.log import ThrottledLogger
+from edgesdk.support.log import ThrottledLogger
 
 SECOND = 1_000_000_000
 

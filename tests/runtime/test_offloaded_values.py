@@ -13,8 +13,8 @@ from onnx import TensorProto, helper, numpy_helper
 
 from edgesdk.models import load_card
 from edgesdk.models.wire import pack_reading, unpack_values
-from edgesdk.runtime.model_session import LoadedModel, ModelLoader
-from edgesdk.runtime.request import ImageRegion
+from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.runtime.models.session import LoadedModel, ModelLoader
 from tests.runtime.peers import Peer
 from tests.waiting import PATIENCE
 

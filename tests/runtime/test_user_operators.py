@@ -19,9 +19,9 @@ from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime import Node
-from edgesdk.runtime.latency import LatencyHistogram
-from edgesdk.runtime.pipeline_stages import StageClock, StageGraph, StageLatencies
-from edgesdk.runtime.request import OperatorCall, Outcome, Request
+from edgesdk.runtime.accounting.latency import LatencyHistogram
+from edgesdk.runtime.execution.request import OperatorCall, Outcome, Request
+from edgesdk.runtime.pipeline.stages import StageClock, StageGraph, StageLatencies
 from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner, run_call
 from tests.waiting import PATIENCE
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.listen import free_port
-from edgesdk.records import CaptureTime, ResultRecord
+from edgesdk.support.listen import free_port
+from edgesdk.support.records import CaptureTime, ResultRecord
 from tests.waiting import wait_for
 
 

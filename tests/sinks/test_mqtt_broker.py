@@ -8,13 +8,13 @@ from datetime import datetime, timezone
 
 import pytest
 
-from edgesdk.cluster.pki import CertificateSubject, key_pem, pem
-from edgesdk.cluster.pki_certificates import make_authority, make_key, make_node_certificate
+from edgesdk.cluster.pki.certificates import make_authority, make_key, make_node_certificate
+from edgesdk.cluster.pki.credentials import CertificateSubject, key_pem, pem
 from edgesdk.errors import UsageError
-from edgesdk.integrations.home_assistant import HomeAssistant
-from edgesdk.listen import free_port
+from edgesdk.integrations.home_assistant.publisher import HomeAssistant
 from edgesdk.sinks.mqtt import MqttSink
-from edgesdk.snapshot import NodeSnapshot
+from edgesdk.support.listen import free_port
+from edgesdk.support.snapshot import NodeSnapshot
 from tests.waiting import PATIENCE, wait_for
 
 RECORD = {"id": "1", "app": "people", "camera": "door"}

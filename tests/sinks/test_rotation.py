@@ -10,10 +10,10 @@ import pytest
 
 from edgesdk.config import parse_config
 from edgesdk.errors import ConfigError
-from edgesdk.records import CaptureTime
 from edgesdk.runtime import Node
 from edgesdk.sinks.jsonl import JsonLinesSink
 from edgesdk.sinks.rotation import Rotation, rotated_files
+from edgesdk.support.records import CaptureTime
 from edgesdk.values import Picture
 from tests.sinks.test_jsonl import lines
 from tests.waiting import PATIENCE, wait_for

@@ -1,6 +1,6 @@
 """Assigns tracks an identity across cameras, from embeddings of a few of their crops.
 
-The cameras share an :class:`~edgesdk.identity.directory.IdentityDirectory`, to which the node
+The cameras share an :class:`~edgesdk.graph.identity.directory.IdentityDirectory`, to which the node
 connects both operators. Without one, they select no crops and assign no identities.
 """
 
@@ -12,8 +12,8 @@ import numpy as np
 
 from edgesdk.errors import GraphError
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.identity.directory import CameraIdentities
-from edgesdk.identity.similarity import Vector
+from edgesdk.graph.identity.directory import CameraIdentities
+from edgesdk.graph.identity.similarity import Vector
 from edgesdk.values import Detections, Embedding
 
 __all__ = ["Identify", "TrackSample"]

@@ -14,7 +14,7 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
 from edgesdk.graph.operators import numbers_of
 from edgesdk.graph.place import Place, did_you_mean, mistake
-from edgesdk.redaction import split_url
+from edgesdk.support.redaction import split_url
 from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""One reader for each kind of source. They run in a capture worker."""

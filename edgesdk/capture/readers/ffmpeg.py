@@ -1,0 +1,520 @@
+"""Reads files, RTSP, V4L2, and video over HTTP, through FFmpeg (PyAV)."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+from edgesdk.capture.clock import ArrivalClock, PacketClock
+from edgesdk.capture.frames import DecodedPicture, FrameConverter, write_nothing
+from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
+from edgesdk.capture.readers.backlog import Backlog, HeldPacket
+from edgesdk.capture.readers.decoder import SOFTWARE, VideoDecoder, interfaces_here
+from edgesdk.capture.readers.ffmpeg_open import capture_error, listening, open_container
+from edgesdk.capture.recording.recorder import FramePlace, Recorder
+from edgesdk.capture.source import RAW_FORMATS, Kind, Source
+from edgesdk.errors import CaptureError
+
+if TYPE_CHECKING:
+    from av import Packet, VideoCodecContext, VideoFrame
+    from av.video.stream import VideoStream
+
+__all__ = ["FFmpegReader"]
+
+SECOND = 1_000_000_000
+# Consecutive packets without a frame after which a stream is considered invalid. A real camera's
+# GOP has at most a few hundred frames, and those before the first keyframe cannot be decoded.
+GARBAGE_PACKETS = 600
+# The H.264 decoder reports a missing frame only with this log message. Gaps in frame numbers
+# without gaps in timestamps are intentional.
+_MISSING = "Frame num gap"
+# Its error messages. Frames that reference the damaged one but are displayed earlier are not
+# flagged.
+_ERRORS = ("Missing reference picture", "reference picture missing", "error while decoding MB")
+# FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
+_LOST = "RTP: missed"
+# Decoders that report damage only if told to raise errors. The others flag the frame.
+_RAISE_DAMAGE = ("hevc", "mjpeg")
+# A live source with only damaged frames is reconnected this long after its timeout.
+_DAMAGED_SECONDS = 5.0
+_INTRA = 1  # AV_PICTURE_TYPE_I
+# Codecs whose frames can be counted without decoding them.
+_DEFERRABLE = ("h264", "hevc", "mjpeg")
+
+
+class FFmpegReader:
+    """Reads a file once, or one connection to an RTSP server or a V4L2 device.
+
+    A frame's media time is its presentation time. It is index / rate for raw streams, whose
+    timestamps are unreliable, and if the user set ``fps``. HTTP video that arrives faster than real
+    time (HLS segments and files) also uses media time; other live frames use their capture time.
+
+    A frame is damaged if the decoder reports lost or concealed data, and so are the frames that
+    depend on it, up to the next keyframe. Damaged frames are counted and skipped.
+
+    With *copy*, packets go to *recorder* without decoding. With *keys_only*, only keyframes are
+    returned. *qp* selects whether quantisation parameters are measured.
+
+    *defer* is asked at each keyframe whether only keyframes are likely to be needed. From then on
+    every frame is still yielded, but is decoded only by its ``load``. Loading any other frame
+    decodes the packets since the last keyframe and resumes full decoding.
+
+    Raises:
+        CaptureError: the source cannot be opened, has no video, cannot be decoded, exceeds
+            ``max_pixels``, or is live and delivered nothing for twice its timeout.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        recorder: Recorder | None = None,
+        *,
+        copy: bool = False,
+        keys_only: bool = False,
+        qp: bool = True,
+        defer: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.damaged = 0
+        self.note: str | None = None
+        self._source = source
+        self._recorder = recorder
+        self._copy = copy
+        self._qp, self._defer = qp, defer
+        self._clock = ArrivalClock()
+        self._frames = 0  # decoded or deferred
+        self._whole_at = time.monotonic()
+        self._size = 0, 0
+        # Packets minus frames since the last keyframe; None before the first.
+        self._lag: int | None = None
+        self._backlog: Backlog | None = None
+        # The GOP before deferring begins, to which the leading frames of an open GOP refer.
+        self._lead_in: Backlog | None = None
+        # After catching up: frames still to be yielded, and the timestamp before which all were.
+        self._caught_up: list[VideoFrame] = []
+        self._resume_pts: int | None = None
+        self._converter = FrameConverter()
+        self._jpegs = JpegCheck(source.max_pixels)
+        # When the damage started (monotonic seconds), or None while frames are intact.
+        self._damaged_since: float | None = None
+        # Timestamp and keyframe flag of the last packet that caused a decoder error. The H.265
+        # decoder still outputs a frame for it later, without a flag.
+        self._broken: tuple[int | None, bool] | None = None
+        # Packets of frames that must not be displayed, as left in a trimmed video.
+        self._cut = 0
+        # Time stamp of the last packet, and its distance from the one before.
+        self._stamp: int | None = None
+        self._step: int | None = None
+        # After this long without a keyframe, either the stream has none or the decoder's errors are
+        # harmless.
+        self._patience = 2 * source.timeout
+        self._container = open_container(source)
+        try:
+            self._stream = self._choose_stream()
+            self._note_stream()
+            # The quantisation of MJPEG is read from its headers, and its damage from the decoder.
+            on_chip = source.decode == "auto" and self._codec != "mjpeg" and not copy
+            interfaces = interfaces_here() if on_chip else []
+            if recorder is not None:  # only software decoders map frames to their packets
+                interfaces = [one for one in interfaces if not one.suffix]
+            context = self._stream.codec_context
+            context = context if keys_only else _strict_decoder(context)
+            # A bound method would create a reference cycle that keeps all frames alive.
+            prepare = partial(_prepare, source, self._codec, recorder is not None, qp)
+            self._decoder = VideoDecoder(context, prepare, interfaces)
+            if keys_only:
+                context.skip_frame = "NONKEY"
+        except BaseException:
+            self._container.close()
+            raise
+
+    def _choose_stream(self) -> VideoStream:
+        for stream in self._container.streams.video:
+            if stream.codec_context is not None:
+                return stream
+        there = self._container.streams.video
+        words = (
+            ("the video uses a codec that FFmpeg does not support")
+            if there
+            else ("the source has no video stream")
+        )
+        raise CaptureError(f"{self._source.redacted}: {words}")
+
+    @property
+    def codec(self) -> str:
+        """The codec name, followed by the decoder if the user configured decoding."""
+        said = self._source.decode and not self._copy
+        return f"{self._codec} ({self._decoder.name})" if said else self._codec
+
+    def _note_stream(self) -> None:
+        context = self._stream.codec_context
+        self._codec = context.name
+        self._time_base = self._stream.time_base
+        self._source.refuse_bomb(context.width, context.height)
+        rate = self._source.fps or float(
+            self._stream.average_rate or self._stream.guessed_rate or 0.0
+        )
+        self._rate = rate if 0.0 < rate < 1000.0 else 0.0
+        raw = os.path.splitext(self._source.location)[1].lower() in RAW_FORMATS
+        self._by_index = self._source.kind is Kind.FILE and (raw or self._source.fps > 0.0)
+        found = self._container
+        ahead = bool("hls" in found.format.name or found.duration or found.size)
+        self._arrives = self._source.live and not (self._source.kind is Kind.HTTP and ahead)
+
+    def __iter__(self) -> Iterator[DecodedPicture]:
+        return self._copied() if self._copy else self._decoded()
+
+    def _copied(self) -> Iterator[DecodedPicture]:
+        """Yields a frame without pixels for each frame passed to the recorder."""
+        import av
+
+        assert self._recorder is not None
+        heard, clock = time.monotonic(), PacketClock()
+        try:
+            for packet, _ in self._packets():
+                heard = time.monotonic()
+                if not packet.size:
+                    continue
+                self._recorder.place(packet, self._stream)
+                media_ns = _nanoseconds(packet.dts, packet.time_base)
+                shown_ns = _nanoseconds(packet.pts, packet.time_base)
+                taken_ns = clock.taken(shown_ns, media_ns, time.monotonic_ns())
+                where = packet.opaque
+                self._recorder.write(packet)
+                picture = DecodedPicture(*self._recorder.size, write_nothing)
+                picture.media_ns = None if self._arrives else media_ns
+                picture.taken_ns = taken_ns if self._arrives else 0
+                picture.frame_rate, picture.recorded = self._rate, where
+                yield picture
+        except av.error.FFmpegError as error:
+            raise capture_error(self._source, error, heard) from None
+
+    def _decoded(self) -> Iterator[DecodedPicture]:
+        import av
+
+        barren, heard = 0, time.monotonic()
+        first = self._source.kind is Kind.RTSP
+        try:
+            for packet, lost in self._packets():
+                now = time.monotonic_ns()
+                heard = now / SECOND
+                if packet.pts is None and first and self._stamp is None:
+                    packet.pts = 0  # FFmpeg's time origin, which it leaves unset
+                if self._arrives and packet.pts is not None:
+                    shown_ns = _nanoseconds(packet.pts, self._time_base) or 0
+                    self._clock.arrived(shown_ns, now, _nanoseconds(packet.dts, self._time_base))
+                if self._recorder is not None and packet.size:
+                    self._recorder.place(packet, self._stream)
+                before = self._frames
+                if packet.is_keyframe and self._backlog is None:
+                    yield from self._start_gop(now)
+                if self._backlog is not None and _can_hold(self._backlog, packet):
+                    yield from self._hold(self._backlog, packet, lost, now)
+                else:
+                    yield from self._decode_now(packet, lost, now)
+                barren = 0 if self._frames > before else barren + 1
+                if barren > GARBAGE_PACKETS:
+                    raise CaptureError(
+                        f"{self._source.redacted}: {barren} consecutive packets produced no "
+                        f"frame; the stream is damaged or is not {self._codec}"
+                    )
+        except av.error.FFmpegError as error:
+            raise capture_error(self._source, error, heard) from None
+        if self._frames == 0:
+            raise CaptureError(
+                f"{self._source.redacted}: no frame could be decoded; the stream is not "
+                f"{self._codec}, is damaged, or exceeds max_pixels={self._source.max_pixels}"
+            )
+        self.note = self._missing(self._frames)
+
+    def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedPicture]:
+        if self._backlog is not None:
+            yield from self._pictures(self._catch_up(self._backlog, self._backlog.upcoming), now)
+        if self._lead_in is not None and _can_hold(self._lead_in, packet):
+            self._lead_in.keep(self._held(packet, lost))
+        else:
+            self._lead_in = None
+        frames = self._decode(packet, lost)
+        self._cut += packet.is_discard
+        if self._lag is not None:
+            self._lag += 1 - len(frames)
+        jpeg_qp = self._jpeg_qp(packet) if frames else -1
+        if self._recorder is not None and packet.size:
+            self._recorder.write(packet)
+        yield from self._pictures(frames, now, jpeg_qp)
+
+    def _pictures(
+        self, frames: list[VideoFrame], now: int, jpeg_qp: int = -1
+    ) -> Iterator[DecodedPicture]:
+        """Yields the intact ones of *frames*, which came from a packet that arrived at *now*."""
+        for frame in frames:
+            if self._resume_pts is not None:
+                if frame.pts is not None and frame.pts < self._resume_pts:
+                    continue
+                self._resume_pts = None
+            self._frames += 1
+            picture = self._picture(frame, jpeg_qp)
+            if picture is not None:
+                yield self._timed(picture, frame.pts, now)
+
+    def _start_gop(self, now: int) -> Iterator[DecodedPicture]:
+        """Starts deferring at a keyframe, if that is wanted and the last GOP showed it to be safe:
+        one packet per frame, and no decoder delay beyond the stream's reordering."""
+        lag, self._lag = self._lag, 0
+        lead_in, self._lead_in = self._lead_in, None
+        if lag is None or self._codec not in _DEFERRABLE or not self._defer():
+            return
+        depth: int = getattr(self._stream.codec_context, "reorder_depth", -1)
+        prompt = self._decoder.name == SOFTWARE and (self._source.live or self._source.threads == 1)
+        if not prompt or lag > depth or self._size == (0, 0):
+            return
+        if depth and lead_in is None:
+            self._lead_in = Backlog(depth)
+        else:
+            yield from self._pictures(self._decoder.drain(), now)
+            self._backlog = lead_in or Backlog(depth)
+
+    def _held(self, packet: Packet[Any], lost: bool) -> HeldPacket:
+        if self._recorder is None:
+            return HeldPacket(packet, packet.pts, packet.is_keyframe, lost, None)
+        return HeldPacket(_copy(packet), packet.pts, packet.is_keyframe, lost, packet.opaque)
+
+    def _hold(
+        self, backlog: Backlog, packet: Packet[Any], lost: bool, now: int
+    ) -> Iterator[DecodedPicture]:
+        shown = backlog.add(self._held(packet, lost))
+        if self._recorder is not None:
+            self._recorder.write(packet)
+        if shown is None:
+            return
+        self._frames += 1
+        self._whole_at = now / SECOND
+        picture = DecodedPicture(*self._size, write_nothing, key=shown.key, recorded=shown.place)
+        picture.load = partial(self._load, backlog, shown)
+        yield self._timed(picture, shown.pts, now)
+        if self._caught_up:
+            frames, self._caught_up = self._caught_up, []
+            yield from self._pictures(frames, now)
+
+    def _load(self, backlog: Backlog, held: HeldPacket) -> DecodedPicture | None:
+        """Decodes the deferred frame that was yielded last. Returns None if it is damaged."""
+        import av
+
+        try:
+            if held.key:
+                self._step = None  # the step from the last decoded packet is no loss
+                frames = self._decode(held.packet, held.lost) + self._decoder.drain()
+            else:
+                frames = self._catch_up(backlog, held)
+                self._caught_up = frames[1:]
+        except av.error.FFmpegError as error:
+            raise capture_error(self._source, error, time.monotonic()) from None
+        return self._picture(frames[0], self._jpeg_qp(held.packet)) if frames else None
+
+    def _catch_up(self, backlog: Backlog, first: HeldPacket | None) -> list[VideoFrame]:
+        """Resumes full decoding. Returns the frames that are displayed from *first* on."""
+        self._backlog = self._stamp = self._step = None
+        self._lag = 0
+        since = first.pts if first is not None and backlog.depth else None
+        frames = []
+        for held in backlog.packets():
+            for frame in self._decode(held.packet, held.lost):
+                if held is first if since is None else (frame.pts or 0) >= since:
+                    frames.append(frame)
+                else:
+                    self._is_whole(frame)  # its damage affects the frames that follow
+        self._resume_pts = since
+        return frames
+
+    def _packets(self) -> Iterator[tuple[Packet[Any], bool]]:
+        """Yields each packet, and whether data was lost before it."""
+        import av
+
+        packets = self._container.demux(self._stream)
+        try:
+            while True:
+                with listening(self._source.kind is Kind.RTSP) as log:
+                    packet = next(packets, None)
+                if packet is None:
+                    return
+                yield packet, any(line.startswith(_LOST) for *_, line in log)
+        except av.error.InvalidDataError:
+            # The demuxer failed on a damaged file, but the frames buffered in the decoder are
+            # valid.
+            self.damaged += 1
+            if self._source.live:
+                raise
+            yield av.Packet(), False
+
+    def _decode(self, packet: Packet[Any], lost: bool) -> list[VideoFrame]:
+        import av
+
+        if lost:
+            self._note_broken(packet)
+        if packet.is_corrupt:
+            self._note_damage()
+        stamp = packet.dts if packet.dts is not None else packet.pts
+        before, self._stamp = self._stamp, stamp
+        step = None if stamp is None or before is None else stamp - before
+        if self._codec == "mjpeg" and packet.size and not self._jpegs.is_whole(bytes(packet)):
+            self._note_broken(packet)
+            return []
+        try:
+            longer = self._by_index or bool(step and self._step and step > 1.5 * self._step)
+            with listening(self._codec == "h264", errors_only=not longer) as log:
+                frames = self._decoder.decode(packet)
+            if any(line.startswith((_MISSING, *_ERRORS)) for *_, line in log):
+                self._note_damage()
+            elif packet.is_keyframe and self._codec == "vp9":  # whose decoder marks none
+                self._damaged_since = None
+            self._step = step
+            return frames
+        except av.error.EOFError:
+            return []
+        except av.error.InvalidDataError:
+            self._note_broken(packet)
+            return []
+
+    def _note_broken(self, packet: Packet[Any]) -> None:
+        self.damaged += 1
+        self._note_damage()
+        self._broken = packet.pts, packet.is_keyframe
+
+    def _note_damage(self) -> None:
+        if self._damaged_since is None:
+            self._damaged_since = time.monotonic()
+
+    def _is_whole(self, frame: VideoFrame) -> bool:
+        """Returns whether no part of *frame* was lost on the way."""
+        if frame.is_corrupt:
+            self._note_damage()
+            return False
+        if self._damaged_since is None:
+            return True
+        waited = time.monotonic() - self._damaged_since > self._patience
+        if frame.key_frame or frame.pict_type == _INTRA or waited:
+            self._damaged_since = None
+        return self._damaged_since is None
+
+    def _picture(self, frame: VideoFrame, qp: int) -> DecodedPicture | None:
+        """Wraps *frame*, or counts it and returns None if it is damaged."""
+        if (frame.pts, bool(frame.key_frame)) == self._broken:
+            self._broken = None  # counted with its packet
+            return None
+        if not self._is_whole(frame):
+            self.damaged += 1
+            waited = time.monotonic() - self._whole_at
+            if self._source.live and waited > self._patience + _DAMAGED_SECONDS:
+                raise CaptureError(
+                    f"{self._source.redacted}: only damaged frames for {waited:.0f} s; check the "
+                    "network for packet loss"
+                )
+            return None
+        self._whole_at = time.monotonic()
+        self._source.refuse_bomb(frame.width, frame.height)
+        picture = self._converter.picture(frame, aspect=self._pixel_aspect(), qp=qp)
+        self._size = picture.width, picture.height
+        picture.recorded = frame.opaque
+        place = picture.recorded
+        # Reprocessing reads the recording's flag, and must pick the same frames.
+        picture.key = bool(frame.key_frame if place is None else place.key)
+        return picture
+
+    def _timed(self, picture: DecodedPicture, pts: int | None, now: int) -> DecodedPicture:
+        """Sets the times of the newest frame."""
+        presented = _nanoseconds(pts, self._time_base)
+        picture.frame_rate = self._rate
+        if self._arrives:
+            picture.taken_ns = self._clock.taken(presented, now)
+        elif presented is None or self._by_index:
+            picture.media_ns = round((self._frames - 1) * SECOND / (self._rate or 25.0))
+        else:
+            picture.media_ns = presented
+        return picture
+
+    def _pixel_aspect(self) -> float:
+        # The pixel density in a JPEG header is meant for printing, not the pixel aspect ratio.
+        if self._codec == "mjpeg":
+            return 1.0
+        context = self._stream.codec_context
+        return float(self._stream.sample_aspect_ratio or context.sample_aspect_ratio or 1.0)
+
+    def _jpeg_qp(self, packet: Packet[Any]) -> int:
+        if not self._qp or self._codec != "mjpeg" or not packet.size:
+            return -1
+        try:
+            return read_header(memoryview(packet)).qp
+        except DamagedJpeg:
+            return -1
+
+    def _missing(self, decoded: int) -> str | None:
+        """Describes the shortfall if the container declared clearly more frames than arrived."""
+        promised = self._stream.frames - self._cut
+        if promised > 0 and decoded + self.damaged < promised:
+            return f"the file is damaged or truncated: decoded {decoded} of {promised} frames"
+        if self.damaged:
+            return f"{self.damaged} damaged frames were skipped"
+        return None
+
+    def close(self) -> None:
+        """Closes the file, connection or device. Idempotent."""
+        self._converter.close()
+        self._container.close()
+
+
+def _can_hold(backlog: Backlog, packet: Packet[Any]) -> bool:
+    """Returns whether *packet* is one displayed frame whose place in *backlog* is known."""
+    placed = not backlog.depth or packet.pts is not None
+    return bool(packet.size) and placed and not (packet.is_discard or backlog.is_full)
+
+
+def _copy(packet: Packet[Any]) -> Packet[Any]:
+    """Returns a copy of *packet*, whose timestamps the recorder is about to change."""
+    import av
+
+    copy: Packet[Any] = av.Packet(packet.size)
+    copy.update(bytes(packet))
+    copy.pts, copy.dts = packet.pts, packet.dts
+    # PyAV 17 registers the object by identity, and forgets it when either packet is freed.
+    copy.opaque = replace(cast("FramePlace", packet.opaque))
+    copy.is_keyframe, copy.is_corrupt = packet.is_keyframe, packet.is_corrupt
+    return copy
+
+
+def _strict_decoder(context: VideoCodecContext) -> VideoCodecContext:
+    """Returns a decoder that reports damage, which FFmpeg's native VP9 decoder does not."""
+    import av
+
+    if context.name != "vp9":
+        return context
+    try:
+        strict: Any = av.CodecContext.create("libvpx-vp9", "r")
+    except ValueError:  # this FFmpeg was built without it
+        return context
+    strict.extradata = context.extradata
+    return cast("VideoCodecContext", strict)
+
+
+def _prepare(
+    source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext
+) -> None:
+    """Sets a decoder of *source* up, before it is opened."""
+    context.options = {
+        "max_pixels": str(source.max_pixels),
+        "export_side_data": "venc_params" if qp else "0",
+        "err_detect": "explode" if codec in _RAISE_DAMAGE else "0",
+    }
+    context.copy_opaque = recorded
+    context.thread_count = source.threads
+    # Frame threading adds one frame of latency per thread, too much for a live source.
+    context.thread_type = "SLICE" if source.live else "AUTO"
+
+
+def _nanoseconds(units: int | None, base: Any) -> int | None:
+    # Use integers: multiplying Fractions would dominate the per-packet cost.
+    if units is None or base is None:
+        return None
+    return int(units * base.numerator * SECOND // base.denominator)

@@ -1,0 +1,489 @@
+"""Reads HTTP cameras: a continuous MJPEG stream, or one snapshot per request."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import itertools
+import re
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator
+from typing import TYPE_CHECKING, cast
+from urllib.parse import unquote
+
+import httpx
+
+from edgesdk.capture.authentication import CameraLogin, challenges
+from edgesdk.capture.frames import CameraRefusal, DecodedPicture, FrameConverter, Silent
+from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_header
+from edgesdk.capture.private_network import connect_checked, refuse_private
+from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.source import Source
+from edgesdk.errors import CaptureError
+from edgesdk.support.redaction import split_url
+
+if TYPE_CHECKING:
+    from av import VideoCodecContext, VideoFrame
+
+__all__ = ["CameraClient", "HttpReader", "NotJpeg"]
+
+# A JPEG at maximum quality has about one byte per pixel, so anything larger is invalid.
+BYTES_PER_PIXEL_MAX = 3
+SMALLEST_LIMIT = 1 << 20
+# Consecutive undecodable frames after which the connection is closed.
+GARBAGE_PICTURES = 30
+REDIRECTS_MAX = 5
+# The maximum delay before retrying a busy camera, regardless of the snapshot interval.
+BUSY_WAIT = 1.0
+_LINE_MAX = 1 << 16
+
+_ANSWERS = {
+    401: "wrong user name or password (401)",
+    403: "access is denied for this user (403)",
+    404: "there is no such stream (404)",
+}
+_NO_LOGIN = "authentication is required (401); add a user name and password to the URL"
+
+
+# Signatures and decoders of non-JPEG images, which are supported only as snapshots.
+_STILLS = ((b"\x89PNG\r\n", "png"), (b"RIFF....WEBP", "webp"), (b"BM....\0\0\0\0", "bmp"))
+
+# If no JPEG starts within this many bytes, the response is another video format.
+_SEARCHED_BYTES = 1 << 14
+
+
+class NotJpeg(CaptureError):
+    """The server responds, but not with JPEGs over HTTP that httpx can parse."""
+
+
+class CameraClient:
+    """GETs one URL repeatedly. Credentials are sent only to its host, and never from https to http.
+
+    Credentials are sent after the camera has rejected a request without them. Digest is used if the
+    camera asks for it. Otherwise Basic is used, even if the camera names no scheme or returns a
+    sign-in page.
+
+    *timeout* bounds the total time until the response headers, and twice that bounds each read of
+    the body. *private* allows connections to private networks.
+    """
+
+    def __init__(
+        self, url: str, *, timeout: float, verify: bool = True, private: bool = True
+    ) -> None:
+        parts = split_url(url)
+        self._timeout = timeout
+        self._login: CameraLogin | None = None
+        if parts.username or parts.password:
+            self._login = CameraLogin(unquote(parts.username or ""), unquote(parts.password or ""))
+        bare = parts._replace(netloc=parts.netloc.rpartition("@")[2], fragment="")
+        self._trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._load_authorities = verify
+        if not verify:
+            self._trusted.check_hostname = False
+            self._trusted.verify_mode = ssl.CERT_NONE
+        self._client = httpx.Client(
+            # Cameras are on the LAN: ignore proxy variables and ~/.netrc.
+            trust_env=False,
+            transport=_Transport(self._trusted, private=private),
+            timeout=httpx.Timeout(timeout, read=2 * timeout),
+            headers={
+                "User-Agent": "edgesdk",
+                "Accept": "multipart/x-mixed-replace, image/jpeg, */*",
+                "Accept-Encoding": "identity",
+                # Cameras with few connections do not always notice that one was left.
+                "Connection": "close",
+            },
+        )
+        self._url = httpx.URL(bare.geturl())
+
+    def get(self) -> httpx.Response:
+        """Returns a response with status 200, whose body is not read yet. The caller closes it.
+
+        Raises:
+            CaptureError: a timeout or another status. The message contains no URL; the caller
+                adds the redacted one.
+        """
+        response = self._follow()
+        login = self._login
+        if login is not None and _refuses(response):
+            offered = challenges(response).lower()
+            if "digest" not in offered or "basic" in offered or login.basic:
+                response.close()
+                login.basic = not login.basic
+                response = self._follow()
+                if _refuses(response):
+                    login.basic = not login.basic
+        if response.is_success:
+            return response
+        response.close()
+        code, there = response.status_code, response.request.url
+        words = _ANSWERS.get(code) or f"{code} {response.reason_phrase}".strip()
+        words = _NO_LOGIN if code == 401 and login is None else words
+        if login is not None and _refuses(response) and not self._is_home(there):
+            words = (
+                f"redirected to {there.scheme}://{there.netloc.decode()}, which requires "
+                f"authentication ({code}); if that is the camera, use that address in the URL"
+            )
+        raise CameraRefusal(f"the server responded: {words}", code)
+
+    def _follow(self) -> httpx.Response:
+        request: httpx.Request | None = self._client.build_request("GET", self._url)
+        with _Deadline(self._timeout) as deadline:
+            for _ in range(REDIRECTS_MAX + 1):
+                assert request is not None
+                request.extensions = {**request.extensions, "connected": deadline.watch}
+                if self._load_authorities and request.url.scheme == "https":
+                    # Loaded lazily: it takes as long as everything else up to the first frame.
+                    self._trusted.load_default_certs()
+                    self._load_authorities = False
+                login = self._login if self._is_home(request.url) else None
+                try:
+                    response = self._client.send(request, stream=True, auth=login or httpx.Auth())
+                    if deadline.expired:  # headers that were cut off pass for whole ones
+                        response.close()
+                        raise TimeoutError
+                except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+                    raise _named(error, self._timeout, expired=deadline.expired) from None
+                request = response.next_request
+                if request is None:
+                    return response
+                request.headers.pop("Authorization", None)
+                response.close()
+        raise CaptureError(f"more than {REDIRECTS_MAX} redirects")
+
+    def _is_home(self, url: httpx.URL) -> bool:
+        """Returns whether *url* may have the credentials: it is on the same host, and as safe."""
+        return url.host == self._url.host and url.scheme in (self._url.scheme, "https")
+
+    def close(self) -> None:
+        """Closes all connections. Idempotent."""
+        self._client.close()
+
+
+class _Transport(httpx.BaseTransport):
+    """An httpx transport on Python's HTTP client, which parses headers leniently like curl.
+
+    httpx's own rejects a space before a colon, or two lengths. Every request, including redirects,
+    connects here. Unless *private* is true, only public addresses are allowed.
+    """
+
+    def __init__(self, trusted: ssl.SSLContext, *, private: bool) -> None:
+        self._trusted = trusted
+        self._private = private
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        """See :class:`httpx.BaseTransport`. Errors of the connection are raised as OSError."""
+        url, limits = request.url, request.extensions["timeout"]
+        secure = url.scheme == "https"
+        if not secure and url.scheme != "http":
+            raise httpx.UnsupportedProtocol(url.scheme)
+        place = url.host, url.port or (443 if secure else 80)
+        connection = http.client.HTTPConnection(*place)
+        connection.response_class = _Answer
+        if self._private:
+            connection.sock = socket.create_connection(place, limits["connect"])
+        else:
+            connection.sock = connect_checked(place, limits["connect"], refuse_private)
+        try:
+            request.extensions["connected"](connection.sock)
+            if secure:
+                connection.sock = self._trusted.wrap_socket(
+                    connection.sock, server_hostname=url.host
+                )
+                request.extensions["connected"](connection.sock)
+            connection.putrequest(
+                request.method, url.raw_path.decode(), skip_host=True, skip_accept_encoding=True
+            )
+            for name, value in request.headers.raw:
+                connection.putheader(name, value)
+            connection.sock.settimeout(limits["read"])
+            connection.endheaders()
+            answer = connection.getresponse()
+            if connection.sock is not None:
+                connection.sock.close()  # once the answer has been read
+        except http.client.HTTPException as error:
+            connection.close()
+            raise httpx.RemoteProtocolError(str(error) or "nothing") from None
+        except BaseException:
+            connection.close()
+            raise
+        headers = [
+            (name.encode("latin-1"), value.encode("latin-1")) for name, value in answer.getheaders()
+        ]
+        return httpx.Response(
+            answer.status,
+            headers=headers,
+            stream=_Body(answer),
+            extensions={"reason_phrase": answer.reason.encode("latin-1")},
+        )
+
+
+class _Answer(http.client.HTTPResponse):
+    def _read_status(self) -> tuple[str, int, str]:
+        """Reads the first line; of some cameras it is ``ICY 200 OK``."""
+        line = self.fp.readline(_LINE_MAX).decode("latin-1")
+        if not line:
+            raise ConnectionResetError("the server ended the connection without a response")
+        found = re.match(r"\s*(HTTP/1\.1)?(?:HTTP\S*|ICY)?\s+(\d{3})\s*(.*)", line, re.IGNORECASE)
+        if found is None:
+            raise http.client.BadStatusLine(line[:80])
+        return found[1] or "HTTP/1.0", int(found[2]), found[3].strip()
+
+
+class _Body(httpx.SyncByteStream):
+    def __init__(self, answer: http.client.HTTPResponse) -> None:
+        self._answer = answer
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            while data := self._answer.read1(1 << 16):
+                yield data
+        except (http.client.HTTPException, ValueError) as error:
+            raise httpx.RemoteProtocolError(str(error)) from None
+
+    def close(self) -> None:
+        self._answer.close()
+
+
+def _refuses(response: httpx.Response) -> bool:
+    """Returns whether credentials may help. Some cameras return 403 or a sign-in form."""
+    page = response.status_code == 200 and _kind(response) == "text/html"
+    return page or response.status_code in (401, 403)
+
+
+def _kind(response: httpx.Response) -> str:
+    """Returns the media type that a response names, in small letters and without parameters."""
+    return str(response.headers.get("content-type", "")).partition(";")[0].strip().lower()
+
+
+class _Deadline:
+    """Ends an exchange that takes too long as a whole: httpx bounds each wait, not their sum."""
+
+    def __init__(self, seconds: float) -> None:
+        self._timer = threading.Timer(seconds, self._expire)
+        self._socket: socket.socket | None = None
+        self.expired = False
+
+    def __enter__(self) -> _Deadline:
+        self._timer.daemon = True
+        self._timer.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._timer.cancel()
+
+    def watch(self, connected: socket.socket) -> None:
+        """Observes each new connection before any data is sent on it."""
+        self._socket = connected
+
+    def _expire(self) -> None:
+        self.expired = True
+        if self._socket is not None:
+            with contextlib.suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+
+def _named(error: Exception, timeout: float, *, expired: bool = False) -> CaptureError:
+    """Converts httpx's error to edgesdk's: its own text may hold the URL."""
+    if expired or isinstance(error, TimeoutError):
+        return Silent(f"silent for {timeout:g} s")
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ConnectionRefusedError):
+            return CaptureError("the connection was refused; check the host and port")
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return CaptureError(
+                f"the server's certificate is not trusted ({cause.verify_message}); set "
+                "edge.verify=0 to accept it"
+            )
+        if isinstance(cause, socket.gaierror):
+            return CaptureError(f"the host name is not known ({cause.strerror})")
+        if isinstance(cause, OSError) and cause.strerror:
+            return CaptureError(cause.strerror)
+        cause = cause.__cause__ or cause.__context__
+    if isinstance(error, httpx.RemoteProtocolError):
+        return NotJpeg(f"invalid HTTP response ({error})")
+    if isinstance(error, httpx.UnsupportedProtocol):
+        return CaptureError("the server redirects to a URL that is not HTTP")
+    return CaptureError(str(error) or type(error).__name__)
+
+
+class HttpReader:
+    """Reads JPEGs from a server regardless of its headers, and snapshots in other formats.
+
+    A response with one image is a snapshot, which is requested again at each interval. A response
+    with more is a stream. An occasional failed snapshot only loses that frame. *sleep* waits for
+    the next snapshot.
+
+    Raises:
+        CaptureError: the server returned an error or timed out.
+        NotJpeg: the server sends another format, which FFmpeg may support.
+    """
+
+    def __init__(
+        self, source: Source, sleep: Callable[[float], None], recorder: Recorder | None = None
+    ) -> None:
+        self.codec = "mjpeg"
+        self.damaged = 0
+        self._source = source
+        self._recorder = recorder
+        self._sleep = sleep
+        self._bytes_max = max(SMALLEST_LIMIT, source.max_pixels * BYTES_PER_PIXEL_MAX)
+        self._converter = FrameConverter()
+        self._decoder = _decoder(source, self.codec)
+        self._jpegs = JpegCheck(source.max_pixels)
+        self._snapshots = False
+        self._garbage = 0
+        self._client = CameraClient(
+            source.location, timeout=source.timeout, verify=source.verify, private=source.private
+        )
+        self._began = time.monotonic()
+        self._found = self._pictures()
+        try:
+            self._first = next(self._found)
+        except BaseException:
+            self.close()
+            raise
+
+    def __iter__(self) -> Iterator[DecodedPicture]:
+        for data, arrival_ns in itertools.chain([self._first], self._found):
+            decoded = self._decode(data)
+            if decoded is None:
+                continue
+            picture = self._converter.picture(decoded[0], qp=decoded[1])
+            if self._recorder is not None:
+                size = decoded[0].width, decoded[0].height
+                picture.recorded = self._recorder.write_picture(data, self.codec, size)
+            picture.taken_ns = arrival_ns
+            picture.frame_rate = 1.0 / self._source.interval if self._snapshots else 0.0
+            yield picture
+
+    def _pictures(self) -> Generator[tuple[bytes, int], None, None]:
+        """Yields each image with the time at which it was fully received."""
+        source, ticks, good = self._source, 0, time.monotonic()
+        while True:
+            count = 0
+            try:
+                for data in self._body(self._get()):
+                    count, good = count + 1, time.monotonic()
+                    yield data, time.monotonic_ns()
+            except CaptureError:
+                # Fail if the first request fails or a stream breaks, so that it is reconnected. A
+                # snapshot camera may be temporarily busy.
+                if not self._snapshots or time.monotonic() - good > (
+                    source.interval + 2 * source.timeout
+                ):
+                    raise
+            if count > 1:
+                raise self._error("the server ended the stream")
+            self._snapshots = True
+            # Keep the original schedule: a slow response skips the ticks that it overlapped.
+            ticks = max(ticks + 1, int((time.monotonic() - self._began) / source.interval))
+            wait = max(0.0, self._began + ticks * source.interval - time.monotonic())
+            self._sleep(wait if count else min(wait, BUSY_WAIT))
+
+    def _get(self) -> httpx.Response:
+        try:
+            return self._client.get()
+        except CaptureError as error:
+            raise self._error(error) from None
+
+    def _body(self, response: httpx.Response) -> Iterator[bytes]:
+        """Yields the images of one response, including damaged ones."""
+        splitter, found, searched = JpegSplitter(self._bytes_max), 0, 0
+        patience = 2 * self._source.timeout
+        until = time.monotonic() + patience
+        kind = _kind(response)
+        # Some cameras keep the connection open after a snapshot, or append a thumbnail.
+        ends = self._snapshots or "content-length" in response.headers
+        one = ends and kind.startswith("image/")
+        failure: CaptureError | None = None
+        still = bytearray()
+        try:
+            for chunk in response.iter_bytes():  # some compress, asked or not
+                if still or (not found and _still(chunk)):
+                    still += chunk
+                    if len(still) > self._bytes_max:
+                        raise CaptureError(f"an image is larger than {self._bytes_max} bytes")
+                    continue
+                for picture in splitter.feed(chunk):
+                    # Only a complete image resets the timeout, not a trickle of bytes.
+                    until, found = time.monotonic() + patience, found + 1
+                    yield picture
+                    if one:
+                        return
+                searched += len(chunk)
+                if searched > _SEARCHED_BYTES and not found and not splitter.begun:
+                    break
+                if time.monotonic() > until:
+                    raise Silent(f"silent for {patience:g} s")
+        except CaptureError as error:
+            failure = error
+        except (httpx.HTTPError, httpx.StreamError, OSError) as error:
+            failure = _named(error, patience)
+        finally:
+            response.close()
+        # A short body or a connection that stays open also ends a snapshot. The decoder determines
+        # whether it is complete.
+        for picture in [bytes(still)] if still else splitter.finish():
+            found += 1
+            yield picture
+        if failure is not None and (found != 1 or kind.startswith("multipart/")):
+            raise self._error(failure)
+        if not found:
+            words = f"no image in the response of type {kind!r}; expected JPEGs, a PNG, WebP or BMP"
+            raise self._error(NotJpeg(words))
+
+    def _decode(self, data: bytes) -> tuple[VideoFrame, int] | None:
+        """Returns the frame and its mean quantisation (-1 if none), or None if it is damaged."""
+        import av
+
+        codec, qp = _still(data) or "mjpeg", -1
+        if codec != self.codec:
+            self.codec, self._decoder = codec, _decoder(self._source, codec)
+        with contextlib.suppress(av.error.FFmpegError, DamagedJpeg):
+            if codec == "mjpeg":
+                header = read_header(data)
+                self._source.refuse_bomb(header.width, header.height)
+                qp = header.qp
+            packet = av.Packet(data)
+            packet.is_keyframe = True  # otherwise a PNG is added to the previous one
+            frames = self._decoder.decode(packet)
+            if frames and (codec != "mjpeg" or self._jpegs.is_whole(data)):
+                self._garbage = 0
+                return frames[-1], qp
+        self.damaged += 1
+        self._garbage += 1
+        if self._garbage >= GARBAGE_PICTURES:
+            raise self._error(f"{GARBAGE_PICTURES} consecutive frames were damaged or truncated")
+        return None
+
+    def _error(self, what: object) -> CaptureError:
+        text = f"{self._source.redacted}: {self._source.conceal(str(what))}"
+        if isinstance(what, CameraRefusal):
+            return CameraRefusal(text, what.status)
+        return type(what)(text) if isinstance(what, CaptureError) else CaptureError(text)
+
+    def close(self) -> None:
+        """Closes the connection and frees the decoder. Idempotent."""
+        self._found.close()
+        self._converter.close()
+        self._client.close()
+
+
+def _still(data: bytes) -> str:
+    """Returns the decoder for a non-JPEG image by its signature, if there is one."""
+    return next((codec for begin, codec in _STILLS if re.match(begin, data, re.DOTALL)), "")
+
+
+def _decoder(source: Source, codec: str) -> VideoCodecContext:
+    import av
+
+    context = cast("VideoCodecContext", av.CodecContext.create(codec, "r"))
+    context.thread_count = 1
+    # Without "explode", a truncated image is silently completed from the previous one.
+    context.options = {"max_pixels": str(source.max_pixels), "err_detect": "crccheck+explode"}
+    return context

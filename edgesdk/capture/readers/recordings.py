@@ -1,0 +1,148 @@
+"""Replays recorded frames with the same identity that they had when captured."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.recording.recorder import FRAME_ROW, video_name
+from edgesdk.capture.source import Kind, Source
+from edgesdk.core.sampling import KeyframeClock
+from edgesdk.errors import CaptureError
+
+if TYPE_CHECKING:
+    from edgesdk.capture.frames import DecodedPicture
+
+__all__ = [
+    "SELECTED_ROW",
+    "VIDEO_FOLDER",
+    "RecordedFrames",
+    "RecordingReader",
+    "frame_of",
+    "read_selection",
+]
+
+SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
+"""A frame to read: its hour directory (``2026-12-17/15``), and whether its pixels are needed."""
+
+
+VIDEO_FOLDER = "video"
+"""Beside a selection's file: the camera's folder, or a link to it."""
+
+
+def read_selection(source: Source) -> NDArray[np.void]:
+    """Returns the rows (:data:`SELECTED_ROW`) that a ``recording:`` source plays, in order.
+
+    Raises CaptureError if the selection file is missing or invalid.
+    """
+    try:
+        if not Path(source.location).stat().st_size:
+            return np.zeros(0, SELECTED_ROW)
+        return np.memmap(source.location, SELECTED_ROW, mode="r")
+    except (OSError, ValueError) as error:
+        raise CaptureError(f"{source.location}: invalid frame selection: {error}") from None
+
+
+class RecordedFrames:
+    """Maps each frame played by a ``recording:`` source to its original identity."""
+
+    def __init__(self, source: Source) -> None:
+        self._rows = iter(read_selection(source))
+        self._keyframes = KeyframeClock()
+
+    def identify(self, mono_ns: int) -> dict[str, Any]:
+        """Returns the FrameInfo fields of the frame that was captured at *mono_ns*.
+
+        Call it in the order of the selection. Frames that could not be decoded are skipped.
+        """
+        frames = (frame_of(row, self._keyframes) for row in self._rows)
+        return next(frame for frame in frames if frame["capture_mono_ns"] == mono_ns)
+
+
+def frame_of(row: np.void, keyframes: KeyframeClock | None = None) -> dict[str, Any]:
+    """Returns the FrameInfo fields stored in *row*. *keyframes* has seen the rows before it."""
+    mono_ns, incarnation = int(row["mono_ns"]), int(row["incarnation"])
+    interval_ns = keyframes.see(mono_ns, incarnation, key=bool(row["key"])) if keyframes else 0
+    return {
+        "sequence": int(row["sequence"]),
+        "incarnation": incarnation,
+        "capture_mono_ns": mono_ns,
+        "capture_utc_ns": int(row["utc_ns"]),
+        "width": int(row["width"]),
+        "height": int(row["height"]),
+        "frame_rate": float(row["rate"]),
+        "origin_ns": int(row["origin_ns"]),
+        "keyframe_interval_ns": interval_ns,
+    }
+
+
+class RecordingReader:
+    """Plays the frames of a selection from the :data:`VIDEO_FOLDER` next to it.
+
+    Files whose pixels are not needed are not opened. The pixels of their frames are undefined and
+    must not be read. A frame that can no longer be decoded is skipped and counted in ``damaged``.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self.codec = "recording"
+        self.damaged = 0
+        self.note: str | None = None
+        self._source = source
+        self._rows = read_selection(source)
+        self._folder = Path(source.location).parent / VIDEO_FOLDER
+
+    def __iter__(self) -> Iterator[DecodedPicture]:
+        files = itertools.groupby(self._rows, key=lambda row: (row["hour"], int(row["file_ms"])))
+        for (hour, file_ms), group in files:
+            rows = list(group)
+            if any(row["decode"] for row in rows):
+                path = self._folder / hour.decode() / video_name(file_ms)
+                yield from self._decoded(path, {int(row["file_us"]): row for row in rows})
+            else:
+                yield from map(_blank, rows)
+
+    def _decoded(self, path: Path, wanted: dict[int, np.void]) -> Iterator[DecodedPicture]:
+        from edgesdk.capture.readers.ffmpeg import FFmpegReader  # a query needs no OpenCV
+
+        file = Source(
+            kind=Kind.FILE,
+            location=str(path),
+            redacted=str(path),
+            max_pixels=self._source.max_pixels,
+            threads=self._source.threads,
+        )
+        keys = all(row["key"] for row in wanted.values())
+        try:
+            reader = FFmpegReader(file, keys_only=keys, qp=False)
+        except CaptureError as error:
+            self.damaged += len(wanted)
+            self.note = str(error)
+            return
+        try:
+            for picture in reader:
+                row = wanted.pop(round((picture.media_ns or 0) / 1000), None)
+                if row is not None:
+                    picture.media_ns, picture.taken_ns = None, int(row["mono_ns"])
+                    yield picture
+        except CaptureError as error:
+            self.note = str(error)
+        finally:
+            self.damaged += len(wanted)
+            reader.close()
+
+    def close(self) -> None:
+        """Does nothing: each file is closed at its end."""
+
+
+def _blank(row: np.void) -> DecodedPicture:
+    from edgesdk.capture.frames import DecodedPicture, write_nothing
+
+    width, height = int(row["width"]), int(row["height"])
+    picture = DecodedPicture(width, height, write_nothing, taken_ns=int(row["mono_ns"]))
+    picture.write_i420 = None if (width | height) & 1 else write_nothing
+    return picture

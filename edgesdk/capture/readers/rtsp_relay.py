@@ -1,0 +1,122 @@
+"""A relay that controls which addresses FFmpeg reaches for an untrusted RTSP camera.
+
+FFmpeg resolves names and follows redirects itself, and over UDP it sends packets to any address
+that the camera names. It is therefore connected only to this loopback relay, over TCP. The relay
+checks each address before connecting and never forwards a redirect.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+from edgesdk.capture.authentication import RtspLogin
+from edgesdk.capture.frames import CameraRefusal
+from edgesdk.capture.private_network import connect_checked, refuse_private
+from edgesdk.capture.source import Source
+from edgesdk.errors import CaptureError
+from edgesdk.support.redaction import split_url
+
+__all__ = ["open_public_rtsp"]
+
+_REDIRECTS_MAX = 5
+_STATUS_LINE = re.compile(rb"RTSP/\S+ +(\d{3})(?: .*)?")
+_REQUEST_LINE = re.compile(rb"[A-Z_]+ +\S+ +RTSP/\S+")
+_HEADER = re.compile(rb"([\w-]+)\s*:\s*(.*)")
+_CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f]")
+T = TypeVar("T")
+
+
+def open_public_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
+    """Calls *open_source* with a relay to *source*, following redirects to public addresses only.
+
+    Raises CaptureError, without connecting, if the camera or a redirect is in a private network.
+    Errors from *open_source* propagate.
+    """
+    url, basic, redirects = source.location, False, 0
+    while True:
+        relay = _connect(source, url, basic=basic)
+        local = msgspec.structs.replace(
+            source, location=relay.location, private=True, transport="tcp"
+        )
+        try:
+            return open_source(local)
+        except CaptureError as error:
+            refused = isinstance(error, CameraRefusal) and error.status in (401, 403)
+            if relay.redirect is not None:
+                redirects += 1
+                if redirects > _REDIRECTS_MAX:
+                    raise _error(source, f"more than {_REDIRECTS_MAX} redirects") from None
+                url, basic = _redirected(source, url, relay.redirect), False
+            elif refused and relay.has_login and not basic and not relay.asked_for_digest:
+                basic = True  # some cameras refuse without naming a scheme
+            else:
+                error.args = (source.conceal(str(error)),)
+                raise
+
+
+def _connect(source: Source, url: str, *, basic: bool) -> _Relay:
+    try:
+        return _Relay(url, basic=basic, timeout=source.timeout)
+    except ConnectionRefusedError:
+        raise _error(source, "the connection was refused; check the host and port") from None
+    except (CaptureError, OSError) as error:
+        raise _error(source, str(error)) from None
+
+
+def _redirected(source: Source, url: str, location: str) -> str:
+    """Returns the URL to open next. Credentials stay with their host, and with TLS."""
+    try:
+        before, after = split_url(url), split_url(location)
+    except ValueError:
+        raise _error(source, "the server redirects to an invalid address") from None
+    if after.scheme not in ("rtsp", "rtsps"):
+        raise _error(source, "the server redirects to a URL that is not RTSP")
+    login, at, _ = before.netloc.rpartition("@")
+    home = after.hostname == before.hostname and after.scheme in (before.scheme, "rtsps")
+    if home and "@" not in after.netloc:
+        after = after._replace(netloc=f"{login}{at}{after.netloc}")
+    return after.geturl()
+
+
+def _error(source: Source, words: str) -> CaptureError:
+    return CaptureError(f"{source.redacted}: {source.conceal(words)}")
+
+
+class _Relay(RtspLogin):
+    """Relays one connection to a public address; a redirect ends it and sets :attr:`redirect`."""
+
+    redirect: str | None = None
+    asked_for_digest = False
+
+    def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
+        return connect_checked(place, timeout, refuse_private)
+
+    def _screen(self, message: bytes) -> bytes:
+        """Rewrites *message* in a canonical form, so that FFmpeg cannot find a redirect where this
+        parser saw none: it skips carriage returns within lines, and reads lengths differently."""
+        lines = message.lstrip().split(b"\n")
+        end = next((n for n, line in enumerate(lines) if not line.strip()), len(lines))
+        if not end:
+            return b""
+        first, *rest = (_CONTROL.sub(b"", line).strip() for line in lines[:end])
+        body = b"\n".join(lines[end + 1 :])
+        status = _STATUS_LINE.fullmatch(first)
+        if not status and not _REQUEST_LINE.fullmatch(first):
+            raise ConnectionAbortedError("not RTSP")
+        headers = [(found[1], found[2]) for line in rest if (found := _HEADER.fullmatch(line))]
+        if status and status[1].startswith(b"3"):
+            location = next((value for name, value in headers if name.lower() == b"location"), b"")
+            self.redirect = location.decode(errors="replace")
+            raise ConnectionAbortedError("redirected")
+        kept = [first]
+        for name, value in headers:
+            if name.lower() == b"www-authenticate" and b"digest" in value.lower():
+                self.asked_for_digest = True
+            if name.lower() not in (b"location", b"content-length"):
+                kept.append(name + b": " + value)
+        return b"\r\n".join([*kept, b"Content-Length: %d" % len(body), b"", body])

@@ -1,0 +1,1 @@
+"""Writes a camera's stream to disk without re-encoding it."""

@@ -1,0 +1,168 @@
+"""Processes recordings for ``edgesdk run --from`` and ``edgesdk profile --from``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.cli.display import console, progress_display
+from edgesdk.cli.interrupts import in_background, interrupts
+from edgesdk.errors import UsageError
+from edgesdk.history.store.spans import Span, parse_span
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.graph import Application
+    from edgesdk.history.replay.segment_offload import Helpers
+    from edgesdk.runtime import Node
+
+__all__ = ["Span", "compare_over", "find_span", "open_span", "parse_span", "run_over"]
+
+_LOOK_S = 0.25
+
+
+def find_span(
+    config: Config, since: str, until: str | None, history: Path | None, *, quiet: bool = False
+) -> Span:
+    """Resolves ``--from``, ``--to`` and ``--history``. Raises UsageError."""
+    return open_span(config, *parse_span(since, until), history, quiet=quiet)
+
+
+def open_span(
+    config: Config, start_ns: int, end_ns: int, history: Path | None, *, quiet: bool = False
+) -> Span:
+    """Opens a time range of the recordings in *history*, or in the directory that *config* names.
+    Recordings of other NVRs are indexed first. Raises UsageError.
+    """
+    from edgesdk.history.store.archive import Archive
+    from edgesdk.history.store.foreign import index_recordings
+    from edgesdk.history.store.location import history_root
+    from edgesdk.runtime.node_spec import state_directory
+
+    root, state = history_root(config, history), state_directory(config.node)
+    with progress_display(quiet) as tell:
+        found = index_recordings(root, state, start_ns, end_ns, tell)
+    return Span(found or Archive(root), start_ns, end_ns)
+
+
+def run_over(
+    span: Span,
+    apps: Sequence[Application[Any] | str],
+    cameras: Sequence[str],
+    *,
+    out: Path | None = None,
+    quick: bool = False,
+    complete: bool = False,
+    quiet: bool = False,
+    config: Config | None = None,
+) -> Node | None:
+    """Runs *apps* over *span* with a progress display. Returns the stopped node, or None if a
+    signal arrived before it started.
+
+    config: the local node's configuration. Its cluster may share the work.
+
+    If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
+    command resumes from there.
+    """
+    from edgesdk.history.replay.runner import node_of_the_past, share_done
+    from edgesdk.history.replay.stored_history import PastHistory
+    from edgesdk.node.reprocessing import enlist_peers
+
+    before = out.stat().st_size if out is not None and out.is_file() else 0
+    made: list[Node] = []
+    with progress_display(quiet) as tell:
+        past = node_of_the_past(
+            *(span.archive, apps, cameras, span.start_ns, span.end_ns),
+            out=out,
+            quick=quick,
+            complete=complete,
+            progress=tell,
+        )
+        if not in_background(lambda: made.append(past.__enter__())):
+            return None
+    (node,) = made
+    share = 0.0
+    helpers: list[Helpers] = []
+    try:
+        with progress_display(quiet) as tell:
+            if not in_background(lambda: node.start(tell, interrupts.asked)):
+                return None
+        with progress_display(quiet) as tell:
+            helpers = enlist_peers(config, node, apps)
+            while not (ended := node.wait(_LOOK_S)) and not interrupts.asked.is_set():
+                share = share_done(node)
+                tell("key frames" if quick else str(span), share)
+    finally:
+        for one in helpers:
+            one.close()
+        if not interrupts.left_behind:
+            node.stop()
+            past.__exit__(None, None, None)
+    history = node.inference.history
+    if isinstance(history, PastHistory) and history.left_out and not quiet:
+        lost = f"{history.left_out} frames were dropped in the live run"
+        console.print(f"{lost} and are skipped: use --complete to process them too")
+    helped = sum(one.pictures for one in helpers)
+    if helped and not quiet:
+        console.print(f"other nodes processed {helped} frames")
+    if not ended:
+        if out is not None and out.is_file():
+            with out.open("r+b") as file:
+                file.truncate(before)
+        if not quiet:
+            console.print(
+                f"stopped at {share:.0%}; progress is saved, and the same command resumes from "
+                "there"
+            )
+    return node
+
+
+def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_json: bool) -> None:
+    """Runs two applications over *span*, sharing any missing inference, and prints how their
+    outputs differ. Raises UsageError unless there are exactly two.
+    """
+    import tempfile
+
+    import msgspec
+
+    from edgesdk.graph import load_application
+    from edgesdk.history.replay.comparison import compare_results
+    from edgesdk.support.records import encode_line
+
+    if len(apps) != 2:
+        raise UsageError(f"--from compares two applications; {len(apps)} were given")
+    loaded = [load_application(app) for app in apps]
+    names = [app.name for app in loaded]
+    if names[0] == names[1]:
+        names = [f"{names[0]}-1", f"{names[0]}-2"]
+        loaded = [app.renamed(name) for app, name in zip(loaded, names, strict=True)]
+    with tempfile.TemporaryDirectory(prefix="edgesdk-") as folder:
+        out = Path(folder) / "results.jsonl"
+        node = run_over(span, loaded, cameras, out=out, quiet=as_json)
+        if node is None or interrupts.asked.is_set():
+            return
+        found = compare_results(out, (names[0], names[1]))
+    if as_json:
+        document = {
+            "schema": 1,
+            "applications": list(apps),
+            "inferences": node.summary().inferences,
+            "cameras": msgspec.to_builtins(found),
+        }
+        print(encode_line(document).decode(), end="")
+        return
+    inferred = sum(node.summary().inferences.values())
+    print(f"{span}, {inferred} inferences")
+    for camera, one in found.items():
+        print(f"{camera}: {one.frames} frames; they differ in {one.differing}")
+        width = max(map(len, one.outputs), default=0)
+        print(f"  {'':{width}}  {names[0]:>12}  {names[1]:>12}")
+        for output, values in one.outputs.items():
+            shown = "  ".join(f"{'-' if v is None else f'{v:g}':>12}" for v in values)
+            print(f"  {output:{width}}  {shown}")
+        for difference in one.differences[:5]:
+            at = datetime.fromtimestamp(difference.utc_ns / 1e9).isoformat(" ", "milliseconds")
+            first, second = difference.values
+            print(f"  from {at}: {difference.output} {first:g} and {second:g}")

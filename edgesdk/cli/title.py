@@ -1,5 +1,0 @@
-"""Deprecated: moved to :mod:`edgesdk.host.title`."""
-
-from edgesdk import deprecated
-
-deprecated.moved(__name__)

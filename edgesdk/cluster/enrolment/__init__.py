@@ -1,0 +1,1 @@
+"""The protocols by which a node obtains its certificate and renews it."""

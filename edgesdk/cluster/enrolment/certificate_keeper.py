@@ -1,0 +1,378 @@
+"""Keeps a running node's certificate valid, and reports what needs an administrator."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgesdk.cluster.discovery import format_address, parse_address
+from edgesdk.cluster.enrolment.renewal import answer_renewal, request_renewal
+from edgesdk.cluster.pki.credentials import (
+    MAX_BUNDLE_BYTES,
+    WARN_BEFORE,
+    CertificateSubject,
+    Credentials,
+    certificate_problem,
+    is_mounted,
+    read_bounded,
+    renewal_advice,
+    write_whole,
+)
+from edgesdk.cluster.pki.renewal_policy import OnlineAuthority, is_due
+from edgesdk.errors import BundleError, EdgeError, PeerError
+from edgesdk.support.snapshot import MembershipView
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.discovery import Discovery
+    from edgesdk.cluster.transport.connection import Address
+    from edgesdk.cluster.transport.endpoint import DialFailure, Transport
+
+log = logging.getLogger(__name__)
+
+_PERIOD_S = 1.0
+_FIRST_RETRY_S, _URGENT_RETRY_S, _RETRY_S = 1.0, 15.0, 3600.0
+_UPKEEP_S, _GRACE_S = 60.0, 10.0
+_RECENT_NS = 45_000_000_000  # longer than the pause between attempts to dial a seed
+_SKEW = timedelta(hours=12)
+# A clock before the start of the CA is usually about to be corrected by NTP. If it persists and is
+# plausible, the CA was created while the clock was ahead.
+_SETTLE_S = 600.0
+_PLAUSIBLE = datetime(2025, 1, 1, tzinfo=timezone.utc)
+_MAX_ASKED = 8
+_REJECTIONS = ("expired", "clock", "removed")
+
+
+class CertificateKeeper:
+    """Renews *credentials* in place, and loads a bundle that an administrator has replaced.
+
+    Any node asks its cluster for a renewal; only a node with the CA's folder, *authority*, grants
+    one. No failure here stops the node. :meth:`view` is thread-safe.
+
+    seeds: ``HOST:PORT`` of the nodes to ask first.
+    """
+
+    def __init__(
+        self, credentials: Credentials, seeds: Sequence[str] = (), authority: Path | None = None
+    ) -> None:
+        assert credentials.path is not None
+        self._credentials, self._file = credentials, credentials.path
+        self._seeds = [parse_address(seed) for seed in seeds]
+        self._authority = authority
+        self._transport: Transport | None = None
+        self._discovery: Discovery | None = None
+        self._file_stamp = _stamp(self._file)
+        self._mounted: Path | None = None
+        self._mounted_stamp: tuple[int, ...] | None = None
+        self._upkeep_key: object = None
+        self._early_since: float | None = None
+        self._asked_s, self._pause_s = float("-inf"), 0.0
+        self._asked_of: set[Address] = set()
+        self._announced = credentials.keys, True
+        self._failure = ""  # why the last renewal or reload failed
+        self._expiring_s: dict[int, float] = {}  # since when a peer's certificate is due, by serial
+        self._skew = ""
+        self._logged: set[str] = set()
+        self._closed = threading.Event()
+        self._view = self._inspect(_now())
+
+    def copy_if_mounted(self, state: Path) -> None:
+        """Works on a copy in the folder *state* if the bundle is read-only, as a mounted Secret is.
+
+        The copy takes renewals and revocation lists. It is replaced when the mounted bundle is a
+        newer one or another member's. Call it before :meth:`start`.
+        """
+        if not is_mounted(self._file):
+            return
+        self._mounted, self._file = self._file, state / "mounted.bundle"
+        self._credentials.path, self._file_stamp = self._file, None
+        self._credentials.revocations.keep_in(state / "mounted.bundle.revoked")
+        self._reload()
+
+    def _copy(self, mounted: Path) -> None:
+        """Updates the working copy if *mounted* has changed. Raises BundleError."""
+        stamp = _stamp(mounted)
+        if stamp is None or stamp == self._mounted_stamp:
+            return
+        self._mounted_stamp = stamp
+        data = read_bounded(mounted, MAX_BUNDLE_BYTES, private=True)
+        given = Credentials.parse(data, mounted)
+        with suppress(BundleError):
+            held = Credentials.read(self._file)
+            is_same = (held.fingerprint, held.number) == (given.fingerprint, given.number)
+            is_revoked = given.revocations.revoked(held.certificate.serial_number)
+            if is_same and held.expires > given.expires and not is_revoked:
+                return
+        with suppress(OSError):  # the write reports it
+            self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(self._file, data, replace=True)
+
+    def start(self, transport: Transport, discovery: Discovery | None) -> None:
+        """Starts looking after the certificate on a thread. Call it before the others start."""
+        self._transport, self._discovery = transport, discovery
+        if self._authority is not None:
+            transport.serve_renewals(partial(answer_renewal, self._authority, self._credentials))
+            if discovery is not None:
+                discovery.has_authority = True
+            self._maintain(self._authority, _now())
+            self._reload()
+        self._view = self._inspect(_now())
+        threading.Thread(target=self._run, name="certificates", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def view(self) -> MembershipView:
+        return self._view
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                self.poll(_now())
+            except Exception:
+                log.exception("unexpected error while checking certificates (a bug in edgesdk)")
+                self._closed.wait(_UPKEEP_S)
+            self._closed.wait(_PERIOD_S)
+
+    def poll(self, now: datetime) -> None:
+        """Does what is due at *now*, and logs new warnings."""
+        if self._authority is not None:
+            self._maintain(self._authority, now)
+        self._reload()
+        if self._authority is None:
+            self._ask(now)
+        self._view = self._inspect(now)
+        self._announce()
+        warnings = dict(self._warnings(now))
+        for key in warnings.keys() - self._logged:
+            log.warning("%s", warnings[key])
+        self._logged = set(warnings)
+
+    def _maintain(self, folder: Path, now: datetime) -> None:
+        """Renews the bundles on this machine, and exchanges revocation lists with the CA."""
+        own, peers = self._credentials, self._transport.peers() if self._transport else []
+        self._expiring_s = {
+            peer.serial: self._expiring_s.get(peer.serial, time.monotonic())
+            for peer in peers
+            if peer.expires - now < WARN_BEFORE
+        }
+        key = (
+            now.timestamp() // _UPKEEP_S,  # also changes when the clock is set
+            _stamp(folder / "revoked.pem"),
+            own.revocations.number,
+            {peer.serial for peer in peers},
+        )
+        if key == self._upkeep_key:
+            return
+        self._upkeep_key = key
+        try:
+            authority = OnlineAuthority(folder)
+            if not _PLAUSIBLE < now < authority.certificate.not_valid_before_utc:
+                self._early_since = None
+            elif self._early_since is None:
+                self._early_since = time.monotonic()
+            elif time.monotonic() - self._early_since > _SETTLE_S:
+                authority.backdate(now)
+            authority.renew_bundle(self._file, now)
+            seen = [
+                (CertificateSubject(p.node_id, p.number, "node"), p.serial, p.expires)
+                for p in peers
+            ]
+            authority.reconcile(own.revocations, seen, now)
+            if authority.operator_bundle.exists():
+                authority.renew_bundle(authority.operator_bundle, now)
+            self._failure = ""
+        except EdgeError as error:
+            self._failure = f"certificates cannot be renewed: {error}"
+
+    def _reload(self) -> None:
+        try:
+            if self._mounted is not None:
+                self._copy(self._mounted)
+            stamp = _stamp(self._file)
+            if stamp is None or stamp == self._file_stamp:
+                return
+            self._file_stamp = stamp
+            self._credentials.adopt(Credentials.read(self._file))
+            self._failure = ""
+        except BundleError as error:
+            self._failure = f"the previous certificate stays in use: {error}"
+
+    def _ask(self, now: datetime) -> None:
+        """Asks for a renewal if the certificate is due here, or a peer has rejected it."""
+        own = self._credentials
+        rejected = bool(self._refusals(*_REJECTIONS))
+        urgent = rejected or bool(own.problem(now))
+        if own.is_revoked or not (urgent or is_due(own.certificate, now)):
+            self._pause_s, self._skew = 0.0, ""
+            return
+        candidates = self._candidates()
+        longest = _URGENT_RETRY_S if urgent else _RETRY_S
+        is_new = not self._asked_of.issuperset(candidates)
+        if time.monotonic() - self._asked_s < min(self._pause_s, longest) and not is_new:
+            return
+        self._asked_s, self._asked_of = time.monotonic(), set(candidates)
+        self._pause_s = min(_RETRY_S, max(_FIRST_RETRY_S, 2 * self._pause_s))
+        for address in candidates:
+            if self._closed.is_set() or self._ask_one(address):
+                return
+
+    def _ask_one(self, address: Address) -> bool:
+        """Returns whether the node at *address* holds the CA."""
+        try:
+            theirs = request_renewal(self._credentials, address)
+        except PeerError as error:
+            if error.cause == "identity":
+                self._failure = (
+                    f"the certificate cannot be renewed ({error}): this machine is a clone or was "
+                    f"restored from a backup. Install the newest bundle, or {self._rejoin()}"
+                )
+            elif error.cause == "removed":
+                self._failure = f"the certificate cannot be renewed ({error}); {self._rejoin()}"
+            return error.cause in ("identity", "removed")
+        except BundleError as error:
+            self._failure = f"the certificate cannot be renewed: {error}"
+            return True
+        self._failure = self._skew = ""
+        if abs(theirs - _now()) > _SKEW:
+            self._skew = (
+                f"the clock of {address[0]} is at {theirs:%Y-%m-%d %H:%M} UTC and this machine's "
+                f"at {_now():%Y-%m-%d %H:%M} UTC: correct the wrong one (see timedatectl)"
+            )
+        return True
+
+    def _candidates(self) -> list[Address]:
+        """Returns where the CA may be. A pool's serving node has the lowest number."""
+        known = self._discovery.known() if self._discovery else []
+        announced = [(a, n.port) for n in known if n.has_authority for a in n.addresses[:2]]
+        peers = sorted(self._transport.peers() if self._transport else [], key=lambda p: p.number)
+        rejecting = [one.address for one in self._refusals(*_REJECTIONS) if one.dialled]
+        found = [*(peer.address for peer in peers[:1]), *self._seeds[:4], *announced, *rejecting]
+        return list(dict.fromkeys(found))[:_MAX_ASKED]
+
+    def _announce(self) -> None:
+        """Reconnects after a renewal, and once the certificate is valid again."""
+        own, before = self._credentials, self._announced
+        self._announced = own.keys, self._view.valid
+        if self._announced == before or not self._view.valid or self._transport is None:
+            return
+        log.info("the certificate of %s is valid until %s", own.node_id, f"{own.expires:%Y-%m-%d}")
+        self._transport.redial()
+        for address in self._seeds:
+            self._transport.reach(*address)
+        for node in self._discovery.known() if self._discovery else ():
+            self._transport.meet(node.node_id, node.addresses[:4], node.port)
+
+    def _refusals(self, *causes: str) -> list[DialFailure]:
+        """Returns the recent failed handshakes with nodes that are not connected now."""
+        if self._transport is None:
+            return []
+        met = {peer.address for peer in self._transport.peers()}
+        hosts, since = {host for host, _ in met}, time.monotonic_ns() - _RECENT_NS
+        return [
+            one
+            for one in self._transport.failures()
+            if one.error.cause in causes and one.at_ns > since
+            # An incoming connection does not show the port at which its node listens.
+            if (one.address not in met if one.dialled else one.address[0] not in hosts)
+        ]
+
+    def _inspect(self, now: datetime) -> MembershipView:
+        own, transport = self._credentials, self._transport
+        return MembershipView(
+            expires=own.expires.timestamp(),
+            valid=not own.problem(now),
+            duplicate=bool(transport and transport.duplicates(time.monotonic_ns())),
+            warnings=tuple(dict(self._warnings(now)).values()),
+        )
+
+    def _warnings(self, now: datetime) -> Iterator[tuple[str, str]]:
+        """Yields each warning with a key that stays the same while its cause does."""
+        own = self._credentials
+        stopped = "cluster traffic is stopped, local processing continues"
+        if own.is_revoked:
+            yield "removed", f"{stopped}: {own.node_id} was removed; to return, {self._rejoin()}"
+        elif found := certificate_problem(own.certificate, now):
+            advice = f". If the clock is right: {self._advice()}" if found[0] == "expired" else ""
+            yield found[0], f"{stopped}: the certificate of {own.node_id} {found[1]}{advice}"
+        elif own.expires - now < WARN_BEFORE:
+            # The key changes weekly, so that the log repeats the warning.
+            yield (
+                f"expires {(own.expires - now).days // 7}",
+                f"the certificate of {own.node_id} expires on {own.expires:%Y-%m-%d}: "
+                f"{self._advice()}",
+            )
+        if self._failure:
+            yield self._failure, self._failure
+        if self._skew:
+            yield "skew", self._skew
+        if self._transport is not None:
+            yield from self._peer_warnings(self._transport, now)
+
+    def _peer_warnings(self, transport: Transport, now: datetime) -> Iterator[tuple[str, str]]:
+        own = self._credentials
+        peers = {peer.number: peer for peer in transport.peers()}
+        for found in transport.duplicates(time.monotonic_ns()):
+            peer = peers.get(found.number)
+            other = "this machine" if peer is None else format_address(peer.address)
+            yield (
+                f"duplicate {found.number}",
+                f"duplicate identity: {format_address(found.address)} and {other} both run as "
+                f"{found.node_id} (a cloned disk?), so only one of them is used. On the copy, "
+                f"{self._rejoin(here=found.number == own.number)}",
+            )
+        for peer in peers.values():
+            # A node that has just returned renews within moments.
+            if time.monotonic() - self._expiring_s.get(peer.serial, math.inf) > _GRACE_S:
+                yield (
+                    f"peer {peer.serial}",
+                    f"the certificate of {peer.node_id} expires on {peer.expires:%Y-%m-%d} and "
+                    "has not been renewed: upgrade edgesdk there, or see its log",
+                )
+        if not own.problem(now):
+            for one in self._refusals("expired", "clock")[-_MAX_ASKED:]:
+                yield f"refused {one.address[0]}", f"no connection with {one.error}"
+
+    def _is_in_pool(self) -> bool:
+        """Returns whether the bundle is where ``edgesdk serve`` and ``join`` put it."""
+        return self._file.absolute().parts[-2:] == ("pool", "node.bundle")
+
+    def _advice(self) -> str:
+        if self._is_in_pool():
+            return "it is renewed as soon as this node reaches an up-to-date edgesdk serve"
+        file = self._mounted or self._file
+        return (
+            f"copy a new bundle over {file.absolute()} (no restart is needed); "
+            f"{renewal_advice(self._credentials.node_id)}"
+        )
+
+    def _rejoin(self, *, here: bool = True) -> str:
+        """Returns how a machine gets an identity of its own; *here*: it has this node's files."""
+        if not self._is_in_pool():
+            return "install a bundle from: edgesdk cluster add NAME"
+        command = f"rm {self._file if here else '~/.local/state/edgesdk/pool/node.bundle'}"
+        if here and self._authority is not None:
+            # Not deleted: run on the wrong machine, that would destroy the pool's CA.
+            command = f"mv {self._file.parent} {self._file.parent}.old"
+        return (
+            f"stop edgesdk, run {command}, then the edgesdk join command that edgesdk invite prints"
+        )
+
+
+def _now() -> datetime:
+    return datetime.now(timezone.utc).replace(microsecond=0)
+
+
+def _stamp(file: Path) -> tuple[int, ...] | None:
+    """Returns a value that changes when *file* does; None if it is missing."""
+    with suppress(OSError):
+        facts = file.stat()
+        return facts.st_ino, facts.st_size, facts.st_ctime_ns
+    return None

@@ -1,0 +1,412 @@
+"""Adds a node to a cluster with a single-use token.
+
+The machine that holds the cluster's CA prints a token with its address, the CA's fingerprint and a
+secret. The joining node connects and verifies the CA against the fingerprint. Because every node
+has a certificate from that CA, the inviter also proves that it knows the secret with a MAC over its
+certificate. Only then does the joining node send the secret and its newly generated public key, for
+which it receives a certificate. Private keys never leave either machine.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import hashlib
+import hmac
+import ipaddress
+import logging
+import re
+import secrets
+import socket
+import struct
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+
+from edgesdk.cluster.discovery import browse
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.certificates import make_key
+from edgesdk.cluster.pki.credentials import Credentials, key_pem, pem, write_whole
+from edgesdk.cluster.transport.tls import (
+    anonymous_client_context,
+    anonymous_server_context,
+    read_message,
+    write_message,
+)
+from edgesdk.errors import BundleError, EdgeError, JoinError, UsageError
+
+log = logging.getLogger(__name__)
+
+VALID_S = 600.0
+_FINGERPRINT_BYTES, _SECRET_BYTES = 10, 10
+_TOKEN = struct.Struct(f"!4sH{_FINGERPRINT_BYTES}s{_SECRET_BYTES}s")
+_PREFIX = "EDGE"
+_MAX_OPEN = 16
+_BROWSE_S, _MAX_HOSTS = 2.0, 4
+_OTHER_ADDRESS = "edgesdk invite --address HOST prints a token for another address"
+_HANDSHAKE_S = 5.0
+_AT_ONCE = 8
+_NO_WAY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
+# Guessing 68 bits of entropy is infeasible anyway. This limit protects the log and the CPU.
+_TRIES, _TRIES_S = 10, 60.0
+
+
+class JoinToken(NamedTuple):
+    """The inviter's address, the CA to trust there, and the secret that proves the invitation.
+
+    *fingerprint* is the first ten bytes of the SHA-256 of the CA certificate.
+    """
+
+    host: str
+    port: int
+    fingerprint: bytes
+    secret: bytes
+
+    def __str__(self) -> str:
+        """Returns the printed form: ``EDGE-7K3F-...``, letters and digits in groups of four."""
+        host = ipaddress.IPv4Address(self.host).packed
+        packed = _TOKEN.pack(host, self.port, self.fingerprint, self.secret)
+        text = base64.b32encode(packed).decode().rstrip("=")
+        return "-".join([_PREFIX, *(text[i : i + 4] for i in range(0, len(text), 4))])
+
+    @classmethod
+    def parse(cls, text: str) -> JoinToken:
+        """Reads a token, whatever its case and spaces. Raises UsageError."""
+        letters = re.sub(r"[\s-]", "", text).upper()
+        try:
+            if not letters.startswith(_PREFIX):
+                raise ValueError
+            letters = letters.removeprefix(_PREFIX)
+            packed = base64.b32decode(letters + "=" * (-len(letters) % 8))
+            host, port, fingerprint, secret = _TOKEN.unpack(packed)
+        except (ValueError, struct.error):
+            raise UsageError(
+                "incomplete join token: copy the whole token that edgesdk serve or edgesdk "
+                f"invite printed, starting with {_PREFIX}-"
+            ) from None
+        return cls(str(ipaddress.IPv4Address(host)), port, fingerprint, secret)
+
+
+class Invitations:
+    """The issued secrets, each valid once and for ten minutes.
+
+    Time is passed in, as seconds of a monotonic clock. Not thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[bytes, float] = {}
+
+    def create(self, now: float) -> bytes:
+        """Returns a new secret; of more than 16 that are open, the oldest ends."""
+        secret = secrets.token_bytes(_SECRET_BYTES)
+        while not _promises_proof(secret):
+            secret = secrets.token_bytes(_SECRET_BYTES)
+        self._expire(now)
+        while len(self._open) >= _MAX_OPEN:
+            del self._open[next(iter(self._open))]
+        self._open[hashlib.sha256(secret).digest()] = now + VALID_S
+        return secret
+
+    def redeem(self, secret: bytes, now: float) -> bool:
+        """Returns whether *secret* is open, and closes it."""
+        self._expire(now)
+        wanted = hashlib.sha256(secret).digest()
+        found = next((d for d in self._open if hmac.compare_digest(d, wanted)), None)
+        if found is None:
+            return False
+        del self._open[found]
+        return True
+
+    def proofs(self, certificate: bytes, now: float) -> bytes:
+        """Returns a line for each open secret, which proves to its holder that the owner of
+        *certificate* (DER) issued it."""
+        self._expire(now)
+        return b"".join(_proof(digest, certificate) for digest in self._open)
+
+    def any_open(self, now: float) -> bool:
+        self._expire(now)
+        return bool(self._open)
+
+    def _expire(self, now: float) -> None:
+        for digest in [d for d, ends in self._open.items() if ends <= now]:
+            del self._open[digest]
+
+
+def _promises_proof(secret: bytes) -> bool:
+    """Returns whether *secret* comes from an inviter that proves itself.
+
+    Earlier releases send no proof, and the token has no room for a version. So the secret itself
+    carries the mark, where nobody on the network can remove it; one in 4,096 old tokens has it by
+    chance. Searching for a secret offline still takes 2**80 hashes.
+    """
+    return hashlib.sha256(b"edgesdk join mark" + secret).hexdigest().startswith("000")
+
+
+def _proof(digest: bytes, certificate: bytes) -> bytes:
+    """Returns a line that follows the authority's PEM block, where earlier releases ignore it."""
+    mac = hmac.new(digest, b"edgesdk inviter" + certificate, hashlib.sha256)
+    return f"proof {mac.hexdigest()}\n".encode()
+
+
+class _Application(msgspec.Struct, frozen=True, array_like=True):
+    """A join request: the secret, the preferred name, and the public key in DER."""
+
+    secret: Annotated[bytes, msgspec.Meta(min_length=_SECRET_BYTES, max_length=_SECRET_BYTES)]
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=63)]
+    public_key: Annotated[bytes, msgspec.Meta(max_length=512)]
+
+
+class _Admission(msgspec.Struct, frozen=True, array_like=True):
+    """A join response: certificates and revocation list in PEM and seeds, or a refusal."""
+
+    refused: str = ""
+    certificate: bytes = b""
+    authority: bytes = b""
+    revoked: bytes = b""
+    seeds: list[str] = []
+
+
+class JoinServer:
+    """Admits nodes with a valid token. The port is open only while a token is valid.
+
+    Thread-safe.
+
+    authority: signs the certificates.
+    credentials: this node's, presented to the joining node.
+    host: provides the address at which other machines reach this one.
+    bind: the local address to listen on.
+    port: 0 selects a free port.
+    seeds: the addresses of nodes, as ``HOST:PORT``.
+    joined: called with the name of each admitted node.
+    """
+
+    def __init__(
+        self,
+        authority: Authority,
+        credentials: Credentials,
+        *,
+        host: Callable[[], str],
+        bind: str = "0.0.0.0",  # noqa: S104
+        port: int = 0,
+        seeds: Callable[[], list[str]],
+        joined: Callable[[str], object] = lambda name: None,
+    ) -> None:
+        self._authority, self._credentials = authority, credentials
+        self._host, self._bind, self._port = host, bind, port
+        self._seeds, self._joined = seeds, joined
+        self._invitations = Invitations()
+        self._lock = threading.Lock()
+        self._listener: socket.socket | None = None
+        self._busy = threading.BoundedSemaphore(_AT_ONCE)
+        self._tries: deque[float] = deque(maxlen=_TRIES)
+
+    def invite(self) -> JoinToken:
+        """Makes a token that works once, for ten minutes, on another port if ours is taken."""
+        with self._lock:
+            if self._listener is None:
+                self._listen()
+            secret = self._invitations.create(time.monotonic())
+        fingerprint = self._credentials.authority.fingerprint(hashes.SHA256())[:_FINGERPRINT_BYTES]
+        return JoinToken(self._host(), self._port, fingerprint, secret)
+
+    def close(self) -> None:
+        """Stops listening; tokens that are open end. Idempotent."""
+        with self._lock:
+            listener, self._listener = self._listener, None
+            self._invitations = Invitations()
+        if listener is not None:
+            with contextlib.suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
+            listener.close()
+
+    def _listen(self) -> None:
+        """Holds the lock."""
+        try:
+            listener = socket.create_server((self._bind, self._port), backlog=_AT_ONCE)
+        except OSError:
+            listener = socket.create_server((self._bind, 0), backlog=_AT_ONCE)
+            free = listener.getsockname()[1]  # the token names it
+            log.warning("port %d is in use: nodes join on port %d instead", self._port, free)
+        self._port = listener.getsockname()[1]
+        listener.settimeout(1.0)
+        self._listener = listener
+        threading.Thread(target=self._accept, args=(listener,), name="join", daemon=True).start()
+
+    def _accept(self, listener: socket.socket) -> None:
+        while True:
+            with self._lock:
+                if self._listener is not listener:
+                    return
+                if not self._invitations.any_open(time.monotonic()):
+                    self._listener = None
+                    listener.close()
+                    return
+            try:
+                connection, address = listener.accept()
+            except TimeoutError:
+                continue
+            except OSError:
+                return
+            if not self._busy.acquire(blocking=False):
+                connection.close()
+                continue
+            threading.Thread(target=self._serve, args=(connection, address[0]), daemon=True).start()
+
+    def _serve(self, connection: socket.socket, host: str) -> None:
+        context = anonymous_server_context(self._credentials)
+        try:
+            connection.settimeout(_HANDSHAKE_S)
+            with context.wrap_socket(connection, server_side=True) as secure:
+                own = self._credentials.certificate.public_bytes(serialization.Encoding.DER)
+                with self._lock:
+                    proofs = self._invitations.proofs(own, time.monotonic())
+                write_message(secure, pem(self._credentials.authority) + proofs)
+                application = msgspec.msgpack.decode(read_message(secure), type=_Application)
+                write_message(secure, msgspec.msgpack.encode(self._admit(application, host)))
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            log.info("join attempt from %s was aborted: %s", host, error)
+        finally:
+            connection.close()
+            self._busy.release()
+
+    def _admit(self, application: _Application, host: str) -> _Admission:
+        now = time.monotonic()
+        with self._lock:
+            if len(self._tries) == _TRIES and now - self._tries[0] < _TRIES_S:
+                return _Admission("too many attempts with a wrong token: wait a minute")
+            if not self._invitations.redeem(application.secret, now):
+                self._tries.append(now)
+                log.warning("%s tried to join with an invalid token", host)
+                return _Admission(
+                    "this token was already used, is older than ten minutes or is mistyped: run "
+                    "edgesdk invite to create a new one"
+                )
+        try:
+            key = serialization.load_der_public_key(application.public_key)
+            name, certificate = self._authority.enroll(application.name, key)
+        except (ValueError, UnsupportedAlgorithm, EdgeError) as error:
+            return _Admission(str(error))
+        log.info("%s joined from %s", name, host)
+        self._joined(name)
+        return _Admission(
+            certificate=certificate,
+            authority=pem(self._credentials.authority),
+            revoked=pem(self._credentials.revocations.current),
+            seeds=self._seeds(),
+        )
+
+
+def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
+    """Joins the cluster that issued *token* as *name*, and returns the addresses of its nodes.
+
+    Writes this node's credentials to *bundle*, which must not exist. A number is appended to the
+    name if it is taken. Raises JoinError with the cause and the remedy.
+    """
+    try:
+        return _join(token, name, bundle)
+    except _Unreached as first:
+        # The token has room for one address, which may be on a network that this machine is not in.
+        cluster = token.fingerprint.hex()[:16]
+        announced = (node for node in browse(None, _BROWSE_S)[1] if node.cluster == cluster)
+        nodes = sorted(announced, key=lambda node: not node.has_authority)
+        hosts = dict.fromkeys(a for node in nodes for a in node.addresses if a != token.host)
+        for host in list(hosts)[:_MAX_HOSTS]:
+            with contextlib.suppress(_Unreached):
+                return _join(token._replace(host=host), name, bundle)
+        raise JoinError(str(first)) from None
+
+
+class _Unreached(JoinError):
+    """The inviter is not at that address, and the secret was not sent."""
+
+
+def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
+    where = f"{token.host}:{token.port}"
+    context = anonymous_client_context()  # the server is checked by the token's fingerprint
+    key = make_key()
+    public_key = key.public_key().public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    try:
+        with (
+            socket.create_connection((token.host, token.port), _HANDSHAKE_S) as plain,
+            context.wrap_socket(plain) as secure,
+        ):
+            _check_server(token, secure.getpeercert(binary_form=True) or b"", read_message(secure))
+            application = _Application(token.secret, name, public_key)
+            write_message(secure, msgspec.msgpack.encode(application))
+            admission = msgspec.msgpack.decode(read_message(secure), type=_Admission)
+    except ConnectionRefusedError:
+        raise _Unreached(
+            f"connection to {where} refused: the token was already used, is older than ten "
+            "minutes or is mistyped, or edgesdk serve is no longer running there; run edgesdk "
+            "invite there to create a new token for each node"
+        ) from None
+    except TimeoutError:
+        raise _Unreached(
+            f"no response from {where}: check that both machines are in the same network and that "
+            f"no firewall blocks the TCP port; {_OTHER_ADDRESS}"
+        ) from None
+    except OSError as error:
+        if error.errno in _NO_WAY:
+            raise _Unreached(
+                f"cannot reach {where}: {error.strerror}; check the token for typos and that both "
+                f"machines are in the same network; {_OTHER_ADDRESS}"
+            ) from None
+        raise JoinError(f"{where} did not respond with the edgesdk protocol: {error}") from None
+    except msgspec.DecodeError as error:
+        raise JoinError(f"{where} did not respond with the edgesdk protocol: {error}") from None
+    if admission.refused:
+        raise JoinError(f"{where} refused the request: {admission.refused}")
+    parts = (admission.certificate, key_pem(key), admission.authority, admission.revoked)
+    write_whole(bundle, b"".join(parts))
+    try:
+        joined = Credentials.read(bundle)  # a wrong clock must not waste the token
+    except BundleError:
+        bundle.unlink()
+        raise
+    if not joined.authority.fingerprint(hashes.SHA256()).startswith(token.fingerprint):
+        bundle.unlink()
+        raise JoinError(
+            f"{where} issued a certificate for a different cluster than the one in the token"
+        )
+    # The address that has just worked, in case the inviter names one that this node cannot reach.
+    reached = [f"{token.host}:{seed.rpartition(':')[2]}" for seed in admission.seeds[:1]]
+    return list(dict.fromkeys([*reached, *admission.seeds]))
+
+
+def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None:
+    """Raises JoinError unless *certificate*, which the other side proved to own, was signed by the
+    authority that the token names, and belongs to the inviter.
+
+    greeting: the authority's certificate in PEM, followed by the inviter's proofs.
+    """
+    try:
+        issuer = x509.load_pem_x509_certificate(greeting)
+        found = hashlib.sha256(issuer.public_bytes(serialization.Encoding.DER)).digest()
+        x509.load_der_x509_certificate(certificate).verify_directly_issued_by(issuer)
+        trusted = hmac.compare_digest(found[:_FINGERPRINT_BYTES], token.fingerprint)
+    except (ValueError, TypeError, InvalidSignature):
+        trusted = False
+    if not trusted:
+        raise _Unreached(
+            f"{token.host}:{token.port} is not the machine that printed this token; the token was "
+            "not sent. If that machine's address has changed, run edgesdk invite to create a new "
+            "token"
+        )
+    proof = _proof(hashlib.sha256(token.secret).digest(), certificate)
+    if _promises_proof(token.secret) and proof not in greeting:
+        raise JoinError(
+            "this token was already used or is older than ten minutes, or "
+            f"{token.host}:{token.port} is not the machine that printed this token; the token was "
+            "not sent. Run edgesdk invite to create a new one"
+        )

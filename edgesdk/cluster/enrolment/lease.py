@@ -1,0 +1,85 @@
+"""The request by which a manager keeps an agent that it started running and certified."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from cryptography import x509
+
+from edgesdk.cluster.pki.certificates import make_bundle
+from edgesdk.cluster.pki.credentials import Credentials, write_whole
+from edgesdk.errors import MalformedMessage
+from edgesdk.support.verbs import Verb
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.lease import ManagerLease
+
+_Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
+
+
+class LeaseRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Renews an agent's lease.
+
+    release: the manager needs nothing more from the agent, which exits if it was started with a
+        lease.
+    peers: addresses of other nodes to connect to.
+    revoked: a newer revocation list, in DER.
+    certificates: a new certificate for the agent's present key, then the CA's, in PEM.
+    """
+
+    release: bool = False
+    peers: Annotated[tuple[tuple[str, _Port], ...], msgspec.Meta(max_length=8)] = ()
+    revoked: bytes = b""
+    certificates: bytes = b""
+
+
+class LeaseReply(msgspec.Struct, frozen=True, kw_only=True):
+    """*leaves_in_s* is the time until a draining agent exits; None if it is not draining.
+
+    *undelivered* counts the records that wait in the outboxes of its applications' own sinks.
+    """
+
+    leaves_in_s: float | None = None
+    undelivered: int = 0
+
+
+def lease_verbs(
+    lease: ManagerLease,
+    credentials: Credentials,
+    reach: Callable[[str, int], object],
+    undelivered: Callable[[], int] = lambda: 0,
+) -> dict[str, Verb]:
+    """Returns the verb that answers a :class:`LeaseRequest`. *reach* dials a host and port."""
+
+    def answer(body: Any) -> LeaseReply:
+        try:
+            asked = msgspec.convert(body, LeaseRequest)
+        except msgspec.ValidationError as error:
+            raise MalformedMessage(f"malformed lease request: {error}") from None
+        reply = LeaseReply(
+            leaves_in_s=lease.renew(release=asked.release), undelivered=undelivered()
+        )
+        for host, port in asked.peers:
+            reach(host, port)
+        if asked.certificates:
+            _install(credentials, asked.certificates)
+        if asked.revoked:
+            credentials.revocations.offer(asked.revoked)
+        return reply
+
+    return {"lease": Verb(answer)}
+
+
+def _install(credentials: Credentials, certificates: bytes) -> None:
+    """Switches to a renewed certificate and saves it. Raises EdgeError if it is another node's."""
+    assert credentials.path is not None
+    try:
+        issued, authority = x509.load_pem_x509_certificates(certificates)
+    except ValueError as error:
+        raise MalformedMessage(f"expected a node's certificate and the CA's: {error}") from None
+    if issued != credentials.certificate:
+        bundle = make_bundle(issued, credentials.key, authority, credentials.revocations.current)
+        credentials.adopt(Credentials.parse(bundle, credentials.path))
+        write_whole(credentials.path.resolve(), bundle, replace=True)

@@ -1,0 +1,1 @@
+"""Transfers models between nodes, and loads them as the balancer decides."""

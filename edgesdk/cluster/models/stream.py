@@ -1,0 +1,209 @@
+"""Serializes a model to a byte stream for transfer between nodes, and deserializes it.
+
+The stream starts with a header that contains the model card and the paths and sizes of its files,
+followed by the file contents. The ``model`` call returns a chunk of it from a given offset.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import IO, Annotated, Any, Literal, TypeVar
+
+import msgspec
+
+from edgesdk.errors import DigestMismatch, EdgeError, ModelError, WireError
+from edgesdk.inference.model_file import model_files
+from edgesdk.models.card import ModelCard, load_card, path_problem
+from edgesdk.models.card_schema import SsdAnchors
+from edgesdk.support import toml
+
+CHUNK_BYTES = 1 << 20
+MAX_MODEL_BYTES = 2 << 30
+_MAX_CARD_BYTES = 256 << 10
+_MAX_HEADER_BYTES = 320 << 10
+_MAX_FILES = 64
+
+# File types without code for the host. Opening .pt, .pkl and similar files runs code, and .npy may.
+_MODEL_SUFFIXES = {".tflite", ".onnx", ".xml", ".bin", ".pb", ".hef", ".rknn"}
+_TEXT_SUFFIXES = {".txt", ".names", ".labels", ".csv", ".json", ""}
+
+_LENGTH = struct.Struct("!I")
+_Reference = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16,64}$")]
+_Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES + _MAX_HEADER_BYTES)]
+_StreamId = Annotated[str, msgspec.Meta(max_length=32)]
+_Message = TypeVar("_Message")
+
+encoded = msgspec.msgpack.Encoder().encode
+
+
+class OfferedModel(msgspec.Struct, frozen=True, array_like=True):
+    """A model that a node offers: the first 8 bytes of its card's digest, and its name."""
+
+    key: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+    name: Annotated[str, msgspec.Meta(max_length=128)]
+
+
+class _FileEntry(msgspec.Struct, frozen=True, array_like=True):
+    path: Annotated[str, msgspec.Meta(min_length=1, max_length=512)]
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES)]
+
+
+class _Header(msgspec.Struct, frozen=True, array_like=True):
+    """The header of a stream, preceded by its four-byte length."""
+
+    form: Literal["toml", "json"]
+    card: Annotated[bytes, msgspec.Meta(max_length=_MAX_CARD_BYTES)]
+    files: Annotated[tuple[_FileEntry, ...], msgspec.Meta(max_length=_MAX_FILES)]
+
+
+class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for the model whose card's digest begins with *reference*, from *offset* of *stream*."""
+
+    reference: _Reference
+    offset: _Size = 0
+    stream: _StreamId = ""
+
+
+class ModelChunk(msgspec.Struct, frozen=True, array_like=True):
+    """A chunk of *data* at *offset* in a stream of *size* bytes. No data means retry later.
+
+    If the node's stream differs from the requested one, it responds from the start.
+    """
+
+    stream: _StreamId
+    size: _Size
+    offset: _Size = 0
+    data: Annotated[bytes, msgspec.Meta(max_length=CHUNK_BYTES)] = b""
+
+
+@dataclass(frozen=True)
+class ModelStream:
+    """Reads a model of the registry, card and files, as one stream of bytes."""
+
+    id: str
+    name: str
+    size: int
+    start: bytes
+    files: Sequence[tuple[Path, int]]
+
+    @staticmethod
+    def of(card: ModelCard) -> ModelStream:
+        """Lists the files of *card*. Raises EdgeError if peers would not take one of them."""
+        paths = files_of(card)
+        files = [(place, place.stat().st_size) for place in map(card.directory.joinpath, paths)]
+        for path in paths:
+            _check_path(path)
+        form, text = _portable_card(card)
+        if len(text) > _MAX_CARD_BYTES or len(files) > _MAX_FILES:
+            raise ModelError(f"a card of {len(text)} bytes with {len(files)} files is too large")
+        entries = tuple(_FileEntry(p, size) for p, (_, size) in zip(paths, files, strict=True))
+        header = encoded(_Header(form, text, entries))
+        start = _LENGTH.pack(len(header)) + header
+        whole = len(start) + sum(size for _, size in files)
+        return ModelStream(hashlib.sha256(start).hexdigest()[:32], card.name, whole, start, files)
+
+    def read(self, offset: int, length: int) -> bytes:
+        data = self.start[offset : offset + length]
+        begins = len(self.start)
+        for path, size in self.files:
+            at = offset + len(data) - begins
+            if len(data) < length and 0 <= at < size:
+                with path.open("rb") as file:
+                    file.seek(at)
+                    data += file.read(min(length - len(data), size - at))
+            begins += size
+        return data
+
+
+def _portable_card(card: ModelCard) -> tuple[Literal["toml", "json"], bytes]:
+    """Returns the form and text of *card* without the keys that release 9540f5f refuses. None of
+    them enters the digest, and a peer needs none: it receives the files themselves."""
+    text = card.path.read_bytes()
+    form: Literal["toml", "json"] = "json" if card.path.suffix == ".json" else "toml"
+    try:
+        written = (
+            msgspec.json.decode(text) if form == "json" else toml.loads(text.decode("utf-8-sig"))
+        )
+        removed = [
+            written.pop(key) for key in ("class_quality", "quality_source") if key in written
+        ]
+        removed += [
+            v.pop("source") for v in written["variants"] if isinstance(v.get("source"), str)
+        ]
+    except (ValueError, LookupError, TypeError, AttributeError, msgspec.DecodeError):
+        return form, text  # edited since it was loaded: the receiver's check reports that
+    return ("json", msgspec.json.encode(written)) if removed else (form, text)
+
+
+def unpacked(stream: Path, folder: Path, reference: str) -> ModelCard:
+    """Writes a stream's files below *folder* and returns the card, if it is the one asked for."""
+    try:
+        with stream.open("rb") as file:
+            card = load_card(_unpack(file, folder))
+        came = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+        if came != {card.path.name, *files_of(card)}:
+            raise DigestMismatch(
+                f"{card.name}: the files do not match those listed in its model card"
+            )
+        if not card.digest.startswith(reference):
+            raise DigestMismatch(f"{card.name} has the digest {card.digest}, not {reference}")
+        for variant in card.variants:
+            if card.is_present(variant):
+                card.check_file(variant)
+        return card
+    except EdgeError as error:  # any error here is caused by the sender's data
+        raise DigestMismatch(str(error)) from None
+
+
+def _unpack(file: IO[bytes], folder: Path) -> Path:
+    (length,) = _LENGTH.unpack(file.read(_LENGTH.size).ljust(_LENGTH.size, b"\0"))
+    header = decoded(file.read(min(length, _MAX_HEADER_BYTES)), _Header)
+    folder.mkdir(parents=True)
+    card_path = folder / f"card.{header.form}"
+    card_path.write_bytes(header.card)
+    for entry in header.files:
+        _check_path(entry.path)
+        path = folder / entry.path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("xb") as target:
+            left = entry.size
+            while left and (data := file.read(min(left, CHUNK_BYTES))):
+                target.write(data)
+                left -= len(data)
+    return card_path
+
+
+def files_of(card: ModelCard) -> list[str]:
+    """Returns the paths beside *card* of its present variants, labels and anchors."""
+    found = {
+        str(Path(variant.file).with_suffix(path.suffix))
+        for variant in card.variants
+        if card.is_present(variant)
+        for path in model_files(card.file_of(variant))
+    }
+    texts = [card.document.labels_file]
+    if isinstance(card.decode, SsdAnchors):
+        texts.append(card.decode.anchors_file)
+    return sorted(found | {text for text in texts if text})
+
+
+def _check_path(path: str) -> None:
+    """Raises ModelError for a path outside the directory or a file type that can hold code."""
+    problem = path_problem(path)
+    if not problem and PurePosixPath(path).suffix.lower() not in _MODEL_SUFFIXES | _TEXT_SUFFIXES:
+        problem = f"{path!r}: this file type cannot be transferred between nodes"
+    if problem:
+        raise WireError(problem)
+
+
+def decoded(body: Any, kind: type[_Message]) -> _Message:
+    if not isinstance(body, bytes):
+        raise WireError(f"expected a model message as bytes, got {type(body).__name__}")
+    try:
+        return msgspec.msgpack.decode(body, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise WireError(f"malformed model message: {error}") from None

@@ -1,0 +1,387 @@
+"""Model distribution: serves local models to peers and fetches the models that peers need served.
+
+A model is transferred as one byte stream (:mod:`edgesdk.cluster.models.stream`). It is added to the
+registry only if its card has the requested SHA-256, which covers the SHA-256 of each file. The
+balancer decides whether to load it.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.balance import key_of
+from edgesdk.cluster.models.stream import (
+    CHUNK_BYTES,
+    ChunkRequest,
+    ModelChunk,
+    ModelStream,
+    OfferedModel,
+    decoded,
+    encoded,
+    files_of,
+    unpacked,
+)
+from edgesdk.cluster.offload.codec import model_key
+from edgesdk.cluster.transport.client import Addressee
+from edgesdk.cluster.transport.limits import TokenBucket
+from edgesdk.errors import (
+    Cancelled,
+    ClusterError,
+    DigestMismatch,
+    EdgeError,
+    ModelError,
+    ModelNotFound,
+    WireError,
+)
+from edgesdk.models.card import ModelCard, load_card
+from edgesdk.models.download import storage_error
+
+if TYPE_CHECKING:
+    from edgesdk.balance.membership_peers import PeerRecord
+    from edgesdk.models.registry import ModelRegistry
+
+
+log = logging.getLogger(__name__)
+
+_MAX_MODELS = 1024
+_SPARE_BYTES = 64 << 20  # disk space that a transfer leaves free
+_PIECES_A_SECOND = 8.0
+
+_ASK_S = 5.0
+_PAUSE_S = 0.2
+_PATIENCE_S = 60.0  # with a holder that has better to do
+_REFRESH_NS = 5_000_000_000
+_NEWS_NS = 500_000_000
+# Sending a chunk uses CPU and network, so it is deferred while this process runs late. An
+# occasional chunk is still sent, or a busy node would never share its model.
+_CALM_NS = 300_000_000
+_AT_LEAST_NS = 400_000_000
+_LOOK_NS = 2_000_000_000
+_AGAIN_S, _SOON_S = 60.0, 5.0
+# Only some of the nodes that see the demand fetch at once, because a few may be enough.
+_CHANCE = 0.4
+_FEW = 3
+
+Ask = Callable[[Addressee, str, Any, float], Any]
+"""Calls a peer: verb, body, seconds; returns its answer. Raises EdgeError."""
+
+
+class ModelServer:
+    """Gives the registry's models to peers, in the calls ``models`` and ``model``. Thread-safe.
+
+    busy: asked before each piece whether it would hurt live work; while it would, peers wait.
+    """
+
+    def __init__(
+        self,
+        registry: ModelRegistry,
+        *,
+        busy: Callable[[], bool] = lambda: False,
+        pieces_a_second: float = _PIECES_A_SECOND,
+    ) -> None:
+        self._registry, self._busy = registry, busy
+        self._lock = threading.Lock()
+        self._rate = TokenBucket(pieces_a_second, pieces_a_second, time.monotonic_ns())
+        self._streams: dict[str, ModelStream] = {}
+        self._refreshed_ns = -_REFRESH_NS
+
+    def calls(self) -> Mapping[str, Callable[[Any], bytes]]:
+        """Returns the handlers by verb. Each takes the request body and may raise EdgeError."""
+        return {"models": lambda body: self._list(), "model": self._read}
+
+    def _list(self) -> bytes:
+        streams = list(self._current(_REFRESH_NS).items())[:_MAX_MODELS]
+        return encoded([OfferedModel(bytes.fromhex(d[:16]), s.name[:128]) for d, s in streams])
+
+    def _read(self, body: Any) -> bytes:
+        request = decoded(body, ChunkRequest)
+        # Rescan in case the model was just added.
+        found = next(
+            (
+                stream
+                for age_ns in (_REFRESH_NS, _NEWS_NS)
+                for digest, stream in self._current(age_ns).items()
+                if digest.startswith(request.reference)
+            ),
+            None,
+        )
+        if found is None:
+            raise ModelNotFound("this node does not have the model")
+        with self._lock:
+            wait = self._busy() or not self._rate.take(time.monotonic_ns())
+        if wait:
+            return encoded(ModelChunk(found.id, found.size))
+        offset = request.offset if request.stream == found.id else 0
+        try:
+            data = found.read(offset, CHUNK_BYTES)
+        except OSError as error:
+            raise ModelNotFound(f"this node cannot read the model: {error.strerror}") from None
+        return encoded(ModelChunk(found.id, found.size, offset, data))
+
+    def _current(self, age_ns: int) -> Mapping[str, ModelStream]:
+        """Returns the streams by digest, as they were *age_ns* ago at most."""
+        with self._lock:
+            now = time.monotonic_ns()
+            if now - self._refreshed_ns >= age_ns:
+                self._refreshed_ns = now
+                found = {}
+                for card in self._registry.cards():
+                    if not any(map(card.is_present, card.variants)):
+                        continue
+                    try:
+                        found[card.digest] = ModelStream.of(card)
+                    except (EdgeError, OSError) as error:
+                        log.info("model %s is not shared with peers: %s", card.name, error)
+                self._streams = found
+            return self._streams
+
+
+class ModelSync:
+    """Fetches models with unmet demand on peers that this node could run. Thread-safe.
+
+    ask: calls a peer.
+    peers: returns the reachable peers.
+    runs: returns whether the named model could run here.
+    arrived: called on this object's thread after each fetched model.
+    """
+
+    def __init__(
+        self,
+        registry: ModelRegistry,
+        ask: Ask,
+        *,
+        peers: Callable[[], Sequence[Addressee]] = tuple,
+        runs: Callable[[str], bool] = lambda name: True,
+        arrived: Callable[[], object] = lambda: None,
+    ) -> None:
+        self.server = ModelServer(registry, busy=self._is_busy)
+        self._registry, self._ask = registry, ask
+        self._peers, self._runs, self._arrived = peers, runs, arrived
+        self._cancel = threading.Event()
+        self._fetching = threading.Lock()  # one transfer at a time
+        self._tried: dict[int | str, float] = {}  # when a model was sought last, by key or digest
+        self._look_ns = 0
+        self._late_ns = self._granted_ns = -_AT_LEAST_NS
+
+    def poll(self, seen: Mapping[int, PeerRecord], here: Sequence[int], now_ns: int) -> None:
+        """Starts fetching a model with unmet demand on a peer, if any. Cheap; never blocks.
+
+        *seen* holds the balancer's peers, and *here* the keys of the loaded or loadable models.
+        """
+        if now_ns < self._look_ns or self._fetching.locked():
+            return
+        self._look_ns = now_ns + _LOOK_NS
+        digests = [peer.digest for peer in seen.values() if peer.digest is not None]
+        missed = {digest.missed for digest in digests if digest.missed and digest.missed_rate}
+        for key in missed - {key_of(model) for model in here}:
+            if random.random() <= chance_to_fetch(seen, key) and self._is_due(key):  # noqa: S311
+                work = partial(self._fetch_missed, key)
+                threading.Thread(target=work, name="model-sync", daemon=True).start()
+                return
+
+    def supply(
+        self, digests: Sequence[str], holder: Addressee, hold: Callable[[ModelCard], object]
+    ) -> None:
+        """Calls *hold* with each card in *digests*, fetching missing ones from *holder*.
+
+        Never blocks. A model that fails to load is retried after a minute.
+        """
+        for digest in filter(self._is_due, digests):
+            work = partial(self._supply, digest, holder, hold)
+            threading.Thread(target=work, name="model-supply", daemon=True).start()
+
+    def _supply(self, digest: str, holder: Addressee, hold: Callable[[ModelCard], object]) -> None:
+        try:
+            hold(self.fetch(digest, [holder]))
+        except Cancelled:
+            pass
+        except (ModelNotFound, ClusterError) as error:
+            log.info("%s", error)
+            self._tried.pop(digest, None)  # the next call tries again
+        except EdgeError as error:
+            log.warning("%s needs a model that this node cannot obtain: %s", holder.node_id, error)
+
+    def report_stall(self, now_ns: int) -> None:
+        """Notes that this process was late for a timer: transfers wait a little."""
+        self._late_ns = now_ns
+
+    def close(self) -> None:
+        """Ends a transfer after its current piece. Does not wait."""
+        self._cancel.set()
+
+    def fetch(
+        self,
+        reference: str,
+        holders: Sequence[Addressee],
+        *,
+        cancel: threading.Event | None = None,
+    ) -> ModelCard:
+        """Fetches the model whose card's digest begins with *reference*, 16 to 64 hex digits.
+
+        Blocks, and pauses for live work. *holders* are tried in order. Returns the registry's card,
+        whose files are next to it.
+
+        Raises ModelNotFound if no holder provides it, ModelError if the disk is full, and Cancelled
+        if *cancel* was set.
+        """
+        reference = reference.removeprefix("sha256:").lower()
+        told: list[str] = []
+        with self._fetching:
+            known = _known_card(self._registry, reference)
+            if known is not None and all(map(known.is_present, known.variants)):
+                return known
+            for holder in holders:
+                log.debug("requesting from %s the model %s", holder.node_id, reference)
+                try:
+                    return self._fetch_from(holder, reference, cancel or self._cancel)
+                except (ClusterError, DigestMismatch, ModelNotFound, WireError) as error:
+                    log.info("model transfer from %s failed: %s", holder.node_id, error)
+                    told.append(f"{holder.node_id}: {error}")
+        why = "; ".join(told) or "no known peer has it"
+        raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {why}")
+
+    def _fetch_from(self, holder: Addressee, reference: str, cancel: threading.Event) -> ModelCard:
+        place = self._registry.cache / "models" / "peers"
+        try:
+            place.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=place) as folder:
+                file = Path(folder, "stream")
+                self._download(holder, reference, file, cancel)
+                return _install(self._registry, reference, file)
+        except OSError as error:
+            raise storage_error(error, place) from None
+
+    def _download(
+        self, holder: Addressee, reference: str, path: Path, cancel: threading.Event
+    ) -> None:
+        stream, size = "", 0
+        patience_ends = time.monotonic() + _PATIENCE_S
+        with path.open("wb") as file:
+            while True:
+                while self._is_busy():
+                    _pause(cancel, _PAUSE_S)
+                _pause(cancel, 0)
+                request = encoded(ChunkRequest(reference, size, stream))
+                piece = decoded(self._ask(holder, "model", request, _ASK_S), ModelChunk)
+                if not piece.data:
+                    if time.monotonic() > patience_ends:
+                        raise ModelNotFound("the peer is too busy to send the model")
+                    _pause(cancel, _PAUSE_S)
+                    continue
+                if piece.offset != size or stream not in ("", piece.stream):
+                    raise WireError("the peer sent a different part of the model than requested")
+                if not stream:
+                    stream = piece.stream
+                    _require_room(path.parent, piece.size)
+                file.write(piece.data)
+                size += len(piece.data)
+                if size >= piece.size:
+                    return
+                patience_ends = time.monotonic() + _PATIENCE_S
+
+    def _is_busy(self) -> bool:
+        now = time.monotonic_ns()
+        if now - self._late_ns < _CALM_NS and now - self._granted_ns < _AT_LEAST_NS:
+            return True
+        self._granted_ns = now
+        return False
+
+    def _is_due(self, model: int | str) -> bool:
+        """Returns whether *model* was not requested in the last minute; records this attempt."""
+        now = time.monotonic()
+        if now - self._tried.get(model, -_AGAIN_S) < _AGAIN_S:
+            return False
+        if len(self._tried) >= _MAX_MODELS:
+            self._tried.clear()
+        self._tried[model] = now
+        return True
+
+    def _fetch_missed(self, key: int) -> None:
+        try:
+            found = next((found for found in self._models() if key_of(found[0]) == key), None)
+            if found is None:
+                self._tried[key] -= _AGAIN_S - _SOON_S  # a peer that has it may connect shortly
+            elif self._runs(found[1]):
+                card = self.fetch(f"{found[0]:016x}", self._peers())
+                log.info("fetched model %s from a peer", card.name)
+                self._arrived()
+        except Cancelled:
+            pass
+        except EdgeError as error:
+            log.info("could not fetch a model that peers need: %s", error)
+
+    def _models(self) -> Iterator[tuple[int, str]]:
+        for card in self._registry.cards():
+            yield model_key(card.digest), card.name
+        for peer in self._peers():
+            _pause(self._cancel, 0)
+            try:
+                offered = decoded(self._ask(peer, "models", None, _ASK_S), list[OfferedModel])
+            except EdgeError as error:
+                log.debug("cannot list the models of %s: %s", peer.node_id, error)
+                continue
+            for one in offered[:_MAX_MODELS]:
+                yield int.from_bytes(one.key, "big"), one.name
+
+
+def chance_to_fetch(seen: Mapping[int, PeerRecord], missed: int) -> float:
+    """Returns the chance to fetch the model with the key *missed* now: 1 if few peers could."""
+    lack = sum(peer.digest is not None and missed not in peer.keys for peer in seen.values())
+    return max(_CHANCE, min(1.0, _FEW / (1 + lack)))
+
+
+def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard:
+    """Adds the model of a whole stream to the registry.
+
+    If another model here has its name, that one keeps the name, and this one is known by its digest
+    only. Raises DigestMismatch if it is not the model that was asked for.
+    """
+    folder = stream.with_name("model")
+    card = unpacked(stream, folder, reference)
+    known = _known_card(registry, card.digest)
+    if known is not None:  # its files were missing
+        for path in files_of(card):
+            (known.directory / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(folder / path, known.directory / path)
+        return known
+    is_taken = any(entry.name == card.name for entry in registry.list())
+    target = (
+        registry.unnamed_folder(card.digest) if is_taken else stream.parent.with_name(card.digest)
+    )
+    shutil.rmtree(target, ignore_errors=True)
+    target.parent.mkdir(exist_ok=True)
+    folder.replace(target)
+    return (load_card if is_taken else registry.add)(target / card.path.name)
+
+
+def _known_card(registry: ModelRegistry, reference: str) -> ModelCard | None:
+    """Returns the registry's card whose digest begins with *reference*; files may be missing."""
+    for card in registry.cards():
+        with suppress(EdgeError):  # a digest may need files that are not here
+            if card.digest.startswith(reference):
+                return card
+    return None
+
+
+def _require_room(folder: Path, size: int) -> None:
+    free = shutil.disk_usage(folder).free
+    if free < 2 * size + _SPARE_BYTES:
+        raise ModelError(
+            f"not enough disk space for a model in {folder}: {2 * size >> 20} MiB are needed, "
+            f"{free >> 20} MiB are free"
+        )
+
+
+def _pause(cancel: threading.Event, seconds: float) -> None:
+    if cancel.wait(seconds) if seconds else cancel.is_set():
+        raise Cancelled("the model transfer was cancelled")

@@ -1,0 +1,404 @@
+"""Offloads this node's frame groups as the balancer decides.
+
+A frame stays in the ring until its place is known, and is then converted once: for the local
+device, or for the peer that accepted it. A frame that is shed is never converted. The ring has few
+slots, so the oldest of a camera's waiting frames are copied out of it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Protocol
+
+from edgesdk.balance import CancelGroup, DropGroup, FrameGroup, RunLocally, SendGroup
+from edgesdk.cluster.offload.codec import execution_key, group_codec, model_key, unpack_outcomes
+from edgesdk.cluster.offload.node_scheduler import NodeScheduler
+from edgesdk.cluster.offload.priority_worker import Priority, PriorityWorker
+from edgesdk.cluster.transport.endpoint import CallFailure, GroupCall, Reply, Transport
+from edgesdk.cluster.transport.group_format import MAX_GROUP_BYTES
+from edgesdk.errors import PeerFailed, WireError
+from edgesdk.runtime.execution.request import Outcome, Request
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.transport.endpoint import Peer
+
+log = logging.getLogger(__name__)
+
+# A group that waits longer than this for local execution releases its ring slots.
+_SOON_NS = 10_000_000
+# A client's image is encoded while its offer is pending if this share of such offers is accepted.
+_LIKELY = 0.9
+# Left between a group's end and its deadline, for the dispatcher to complete its frames.
+_HANDING_ON_NS = 5_000_000
+_OWN_FAULTS = ("delayed", "overflow")
+
+
+class OffloadEvents(Protocol):
+    """Receives the outcome of each offload. Every call may produce new balancer actions.
+
+    *ready* returns whether to send the group that is now encoded. *misbehaved* reports that the
+    peer with that number sent a malformed response.
+    """
+
+    def ready(self, group: int) -> bool: ...
+    def finished(self, group: int, wire_ns: int) -> None: ...
+    def failed(self, group: int, *, own_fault: bool) -> None: ...
+    def misbehaved(self, number: int, what: str) -> None: ...
+
+
+@dataclass(eq=False, slots=True)
+class _OutgoingGroup:
+    group: FrameGroup
+    requests: Sequence[Request]
+    items: Sequence[int]
+    exact: bool
+    left_ns: int  # time to its deadline on arrival
+    detached: list[Any] | None = None
+    encoded: bool = False
+    sought: bool = False  # a client's group that was offered to peers
+    wanted: SendGroup | None = None
+    call: GroupCall | None = None
+    error: PeerFailed | None = None  # from the last peer on which it failed
+
+
+@dataclass(slots=True)
+class OffloadCounts:
+    """Cumulative counters of this node's own groups. The mappings are keyed by peer number."""
+
+    kept: int = 0
+    offloaded: int = 0
+    dropped: int = 0
+    retried: int = 0
+    bytes: int = 0
+    sent: Counter[int] = field(default_factory=Counter)
+    failures: defaultdict[int, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    """Accepted groups that came back without results, by reason."""
+    wire_ns: dict[int, int] = field(default_factory=dict)
+
+
+class OffloadClient:
+    """Executes the balancer's decisions for this node's own groups and reports their outcomes.
+
+    report: receives the outcomes (``node.report``).
+    peer: returns the reachable peer with a given number, or None.
+
+    :meth:`apply` is called with the member's lock held, in decision order. The function that it
+    returns is called after the lock is released, and does nothing if a later decision superseded
+    it. The other methods are thread-safe.
+    """
+
+    def __init__(
+        self,
+        scheduler: NodeScheduler,
+        transport: Transport,
+        events: OffloadEvents,
+        *,
+        report: Callable[[Sequence[Outcome]], None],
+        peer: Callable[[int], Peer | None],
+    ) -> None:
+        self.counts = OffloadCounts()
+        self._scheduler, self._transport, self._events = scheduler, transport, events
+        self._report, self._peer = report, peer
+        self._asked: dict[int, _OutgoingGroup] = {}
+        self._numbers = count(1)
+        self._worker = PriorityWorker("encode")
+        # The unplaced requests that hold ring slots, oldest first, by camera and operator.
+        self._in_ring: dict[tuple[str, str], dict[Request, None]] = {}
+        self._ring_lock = threading.Lock()
+        self._accept_rate = 1.0  # the recent fraction of clients' offered groups that were sent
+        self._sizes: dict[tuple[int, bool], float] = {}  # recent encoded bytes per image
+        self._untransportable: set[int] = set()  # models whose data cannot be sent
+
+    def open(self) -> int:
+        return len(self._asked)
+
+    def register(self, requests: Sequence[Request], hold_ns: int = 0) -> FrameGroup:
+        """Creates and tracks a group of *requests*, which share one camera and operator.
+
+        For *hold_ns*, see :class:`~edgesdk.balance.FrameGroup`.
+        """
+        first = requests[0]
+        terms = first.terms
+        assert terms is not None
+        key = model_key(first.model.digest)
+        counts = [len(request.pictures) for request in requests]
+        variant = self._scheduler.variant_of(first.model) if terms.exact else 0
+        size = self._sizes.get((key, terms.exact))
+        if size is None:
+            size = group_codec(first.model).expected_bytes(first.pictures[0], exact=terms.exact)
+        size *= sum(counts)
+        stays = (
+            # Exact results require a known local variant to request from peers.
+            (terms.exact and not variant)
+            or not first.model.travels
+            or key in self._untransportable
+            or size > MAX_GROUP_BYTES
+        )
+        now = time.monotonic_ns()
+        deadline_ns = min(r.deadline_ns for r in requests)
+        if not terms.interactive:  # whose deadline has such a margin already
+            deadline_ns -= max(0, min(_HANDING_ON_NS, (deadline_ns - now) // 50))
+        group = FrameGroup(
+            id=next(self._numbers),
+            model=key,
+            variant=variant,
+            items=sum(counts),
+            captured_ns=min(r.captured_ns for r in requests) or now,
+            deadline_ns=deadline_ns,
+            payload_bytes=0 if stays else int(size),
+            app=zlib.crc32(terms.app.encode()),
+            weight=terms.weight,
+            reach="node" if stays else terms.reach,
+            interactive=terms.interactive,
+            stream=0 if terms.interactive else hash(_stream_of(first)) or 1,
+            hold_ns=hold_ns,
+        )
+        left = group.deadline_ns - now
+        self._asked[group.id] = _OutgoingGroup(group, requests, counts, terms.exact, left)
+        return group
+
+    def hold(self, request: Request) -> None:
+        """Notes a camera's request, whose frame occupies a ring slot until it has a place."""
+        with self._ring_lock:
+            self._in_ring.setdefault(_stream_of(request), {})[request] = None
+
+    def free_ring(self, stream: tuple[str, str], most: int) -> None:
+        """Copies the oldest frames of a camera and operator out of the ring, beyond *most*."""
+        with self._ring_lock:
+            waiting = list(self._in_ring.get(stream, ()))
+        if len(waiting) > most:
+            newest = sorted({request.captured_ns for request in waiting})[-most:]
+            self._detach_soon([request for request in waiting if request.captured_ns < newest[0]])
+
+    def prepare(self, group: FrameGroup) -> None:
+        """Encodes a client's group while its offer is pending, if it is likely to be accepted."""
+        asked = self._asked.get(group.id)
+        if asked is not None and group.interactive and group.reach != "node":
+            asked.sought = True
+            if self._accept_rate > _LIKELY:
+                self._worker.submit(Priority.AHEAD, lambda: self._encode_ahead(asked))
+
+    def apply(
+        self, action: RunLocally | SendGroup | CancelGroup | DropGroup
+    ) -> Callable[[], None] | None:
+        """Records a decision and returns the function to call after the lock is released."""
+        asked = self._asked.get(action.group.id)
+        if asked is None:
+            return None
+        if isinstance(action, CancelGroup):
+            call = asked.call
+            self._count_failure(asked, action.peer, action.reason)
+            return None if call is None else call.cancel
+        if asked.sought:
+            self._accept_rate += (isinstance(action, SendGroup) - self._accept_rate) / 16
+        if isinstance(action, SendGroup):
+            asked.wanted = action
+            if asked.encoded:
+                return lambda: self._send(asked, action)
+            return lambda: self._worker.submit(Priority.SEND, lambda: self._send(asked, action))
+        self._forget(asked)
+        if isinstance(action, RunLocally):
+            self.counts.kept += 1
+            return lambda: self._run(asked, action)
+        self.counts.dropped += 1
+        return lambda: self._drop(asked, action)
+
+    def close(self) -> None:
+        """Reports open groups as dropped and stops encoding. Calls in flight end on their own."""
+        self._worker.close()
+        left, self._asked, self._in_ring = list(self._asked.values()), {}, {}
+        outcomes = [Outcome(r, dropped="shutdown") for asked in left for r in asked.requests]
+        if outcomes:
+            self._report(outcomes)
+
+    def _forget(self, asked: _OutgoingGroup) -> None:
+        asked.wanted = None
+        self._asked.pop(asked.group.id, None)
+        if asked.detached is None:
+            self._left_ring(asked.requests)
+
+    def _drop(self, asked: _OutgoingGroup, action: DropGroup) -> None:
+        self._scheduler.reconsider(asked.group.model, asked.group.items, asked.left_ns)
+        # A model error on a peer is reported as a failure, not as a missed deadline.
+        dropped = action.reason if asked.error is None else None
+        self._report([Outcome(r, dropped=dropped, error=asked.error) for r in asked.requests])
+
+    def _count_failure(self, asked: _OutgoingGroup, peer: int, reason: str) -> None:
+        asked.wanted = asked.call = None
+        self.counts.retried += 1
+        self.counts.failures[peer][reason] += 1
+
+    def _fail(
+        self, asked: _OutgoingGroup, action: SendGroup, reason: str, *, own_fault: bool
+    ) -> None:
+        self._count_failure(asked, action.peer, reason)
+        self._events.failed(asked.group.id, own_fault=own_fault)
+
+    def _run(self, asked: _OutgoingGroup, action: RunLocally) -> None:
+        found = self._scheduler.take(action.reservation)
+        if found is not None:
+            executor, reserved = found
+            waits_ns = action.reservation.ends_ns - time.monotonic_ns()
+            group = asked.group
+            in_ring = not group.interactive
+            if in_ring and waits_ns > _SOON_NS + self._scheduler.cost_ns(group.model, group.items):
+                self._detach_soon(asked.requests)
+            if executor.claim(asked.requests, reserved):
+                return
+        # The reservation was lost after the decision, so submit the requests as on a standalone
+        # node.
+        executor_now = self._scheduler.executor_of(asked.requests[0].model)
+        if executor_now is None:
+            self._report([Outcome(request, dropped="deadline") for request in asked.requests])
+            return
+        for request in asked.requests:
+            executor_now.submit(request)
+
+    def _left_ring(self, requests: Sequence[Request]) -> None:
+        with self._ring_lock:
+            for request in requests:
+                stream = _stream_of(request)
+                waiting = self._in_ring.get(stream, {})
+                waiting.pop(request, None)
+                if not waiting:
+                    self._in_ring.pop(stream, None)
+
+    def _detach_soon(self, requests: Sequence[Request]) -> None:
+        self._left_ring(requests)
+        for request in requests:
+            self._worker.submit(Priority.DETACH, partial(_detach, request))
+
+    def _detach(self, asked: _OutgoingGroup) -> list[Any]:
+        """Returns the images to encode, which also replace those of the requests."""
+        if asked.detached is None:
+            self._left_ring(asked.requests)
+            lossy = not asked.exact
+            asked.detached = [
+                image for request in asked.requests for image in _detach(request, for_jpeg=lossy)
+            ]
+        return asked.detached
+
+    def _encode_ahead(self, asked: _OutgoingGroup) -> None:
+        if asked.group.id in self._asked:
+            with suppress(WireError):  # it is reported when the group is sent
+                codec = group_codec(asked.requests[0].model)
+                codec.encode_ahead(self._detach(asked), exact=asked.exact)
+            asked.encoded = True
+
+    def _send(self, asked: _OutgoingGroup, action: SendGroup) -> None:
+        group, first = asked.group, asked.requests[0]
+        if asked.wanted is not action:
+            return
+        peer = self._peer(action.peer)
+        if peer is None:
+            self._fail(asked, action, "unreachable", own_fault=False)
+            return
+        if not all(_may_leave(request, peer.site) for request in asked.requests):
+            self._fail(asked, action, "private", own_fault=True)  # a reload came in between
+            return
+        try:
+            header, parts = group_codec(first.model).encode(
+                group, self._detach(asked), first.options, exact=asked.exact
+            )
+        except WireError as error:
+            self._keep_home(asked, str(error))
+            self._fail(asked, action, "unsendable", own_fault=True)
+            return
+        size = sum(map(len, parts))
+        each, kind = size / group.items, (group.model, asked.exact)
+        self._sizes[kind] = 0.8 * self._sizes.get(kind, each) + 0.2 * each
+        if asked.wanted is not action or not self._events.ready(group.id):
+            return
+        left_ns = group.deadline_ns - time.monotonic_ns()
+        if left_ns <= 0:
+            self._fail(asked, action, "delayed", own_fault=True)
+            return
+        call = self._transport.deliver(
+            peer,
+            action.token,
+            header,
+            parts,
+            time_left_ns=left_ns,
+            done=lambda outcome: self._done(asked, action, outcome),
+        )
+        self.counts.bytes += size
+        self.counts.sent[action.peer] += 1
+        asked.call = call
+        if asked.wanted is not action:
+            call.cancel()
+
+    def _done(self, asked: _OutgoingGroup, action: SendGroup, outcome: Reply | CallFailure) -> None:
+        current = asked.wanted is action
+        if isinstance(outcome, Reply):
+            try:
+                outcomes = _unpack(asked, outcome)
+            except WireError as error:
+                outcome = CallFailure("malformed", str(error), sent=True)
+            else:
+                # Report even if the call was abandoned in the meantime: the first result wins.
+                self._report(outcomes)
+                if current:
+                    self._forget(asked)
+                    self.counts.offloaded += 1
+                    self.counts.wire_ns[action.peer] = outcome.wire_ns
+                    self._events.finished(asked.group.id, outcome.wire_ns)
+                return
+        if current:
+            if outcome.reason == "unsendable":
+                self._keep_home(asked, outcome.message)
+            if outcome.reason in ("failed", "unsendable"):
+                peer = self._peer(action.peer)
+                name = str(action.peer) if peer is None else peer.node_id
+                asked.error = PeerFailed(outcome.message, node=name)
+            self._fail(asked, action, outcome.reason, own_fault=outcome.reason in _OWN_FAULTS)
+        if outcome.reason == "malformed":
+            self._events.misbehaved(action.peer, f"malformed response: {outcome.message}")
+
+    def _keep_home(self, asked: _OutgoingGroup, why: str) -> None:
+        """Stops offloading a model or operator whose data cannot be sent."""
+        log.warning("%s runs on this node only: %s", asked.requests[0].model.name, why)
+        self._untransportable.add(asked.group.model)
+
+
+def _unpack(asked: _OutgoingGroup, reply: Reply) -> list[Outcome]:
+    """Decodes a peer's response. Raises WireError if it is malformed or from the wrong variant."""
+    outcomes = unpack_outcomes(
+        reply.body,
+        reply.provenance,
+        asked.requests,
+        asked.items,
+        wire_ns=reply.wire_ns,
+        subsampled=any(getattr(image, "subsampled", False) for image in asked.detached or ()),
+    )
+    made = outcomes[0].execution
+    if asked.exact and made and execution_key(made) != asked.group.variant:
+        raise WireError("the result came from a different variant or runtime than requested")
+    return outcomes
+
+
+def _may_leave(request: Request, site: str) -> bool:
+    terms = request.terms
+    assert terms is not None
+    return terms.privacy is None or terms.privacy.allows(terms.camera, site, in_flight=True)
+
+
+def _stream_of(request: Request) -> tuple[str, str]:
+    assert request.terms is not None
+    return request.terms.camera, request.terms.operator
+
+
+def _detach(request: Request, *, for_jpeg: bool = False) -> list[Any]:
+    """Copies the images of *request* out of the ring, and attaches them unless it has run."""
+    made = group_codec(request.model).detach(list(request.pictures), for_jpeg=for_jpeg)
+    if request.pictures:
+        request.pictures = made
+    return made

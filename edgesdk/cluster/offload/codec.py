@@ -1,0 +1,464 @@
+"""Encodes and decodes frame groups and their results for transfer between nodes.
+
+A group is either a model's input images, resized to its input size, or one call of a custom
+operator. It is sent as a :class:`GroupHeader` followed by byte parts. A result is sent as packed
+values and their provenance. Received data is size-checked before parsing, and invalid data raises
+WireError.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.cluster.transport.group_format import (
+    MAX_ARGUMENTS_BYTES,
+    MAX_PICTURES,
+    RAW,
+    EncodedPicture,
+    GroupHeader,
+    choose_codec,
+    decode_pictures,
+    encode_pictures,
+    encodes_planes,
+    jpeg_library,
+)
+from edgesdk.core.yuv import YuvImage
+from edgesdk.errors import InputMismatch, WireError
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.models.preprocess import InputImage, ResizedImage, ResizedPlanes
+from edgesdk.models.wire import Options, pack_reading, pack_values, unpack_reading, unpack_values
+from edgesdk.runtime.execution.request import Execution, OperatorCall, Outcome, Request, Times
+from edgesdk.runtime.models.session import KnownModel
+from edgesdk.runtime.user_operators import RemoteOperator
+
+if TYPE_CHECKING:
+    from edgesdk.balance import FrameGroup
+    from edgesdk.runtime.execution.request import ModelRef
+
+
+_MAX_CALL_FRAME_BYTES = 64 << 20  # total for all frames of a call
+_ARGUMENTS_GUESS = 1024  # initial estimate of the bytes of non-frame arguments
+_JPEG_SHARE = 0.21  # JPEG size relative to raw, on a street scene with dense foliage
+
+_EIGHT_BYTES = 16  # hex digits
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+def model_key(digest: str) -> int:
+    """Returns the u64 that identifies a model card or custom operator between nodes.
+
+    It is the first 8 bytes of the card's digest or the operator's id.
+    """
+    return int(digest.removeprefix("sha256:")[:_EIGHT_BYTES], 16)
+
+
+def execution_key(execution: Execution) -> int:
+    """Returns a nonzero u64 that is equal for executions with bit-identical results."""
+    return int(execution.key[:_EIGHT_BYTES], 16) or 1
+
+
+class GroupCodec(ABC):
+    """Encodes the inputs of one model or operator, and decodes them on the peer. Thread-safe."""
+
+    @abstractmethod
+    def expected_bytes(self, picture: Any, *, exact: bool) -> float:
+        """Estimates the encoded size of *picture* in bytes before a similar one has been sent.
+
+        Returns infinity if it is too large to send.
+        """
+
+    @abstractmethod
+    def detach(self, pictures: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
+        """Copies the data to be sent out of *pictures*, once each, to release their ring slots.
+
+        The copies can still run locally. *for_jpeg* lets those of YUV frames stay YUV, with only
+        the colour resolution that is sent.
+        """
+
+    @abstractmethod
+    def encode_ahead(self, detached: Sequence[Any], *, exact: bool) -> None:
+        """Encodes *detached* images and caches the bytes in them. Raises WireError.
+
+        Must not run concurrently for the same image.
+        """
+
+    @abstractmethod
+    def encode(
+        self, group: FrameGroup, detached: Sequence[Any], options: Options, *, exact: bool
+    ) -> tuple[GroupHeader, list[bytes]]:
+        """Returns the header and parts of *group*. Raises WireError if it cannot be sent."""
+
+    @abstractmethod
+    def decode(
+        self, header: GroupHeader, parts: Sequence[bytes | memoryview]
+    ) -> tuple[Sequence[Any], Options]:
+        """Returns a peer's images in the model's input format, and its decoding options.
+
+        The images are decoded on first use. Raises WireError, then or now, if the sender's data is
+        invalid.
+        """
+
+
+class LazyImages(Sequence[Any]):
+    """The images *indices* of a peer's group, which *decode* returns when one is first needed.
+
+    A group thus waits for its turn compressed, and one that is cancelled is never decoded. Slices
+    are lazy too.
+    """
+
+    def __init__(self, indices: range, decode: Callable[[range], Sequence[Any]]) -> None:
+        self._indices, self._decode = indices, decode
+        self._images: Sequence[Any] | None = None
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return LazyImages(self._indices[index], self._decode)
+        if self._images is None:
+            self._images = self._decode(self._indices)
+        return self._images[index]
+
+
+def group_codec(model: ModelRef) -> GroupCodec:
+    if isinstance(model, RemoteOperator):
+        return OperatorCallCodec(model)
+    assert isinstance(model, KnownModel)
+    return ModelGroupCodec(model)
+
+
+class OutgoingPicture(ResizedImage):
+    """An image resized to a model's input, with its encoded bytes once they are available.
+
+    It is *subsampled* in JPEG if it comes from 4:2:0 video, which has little more colour to lose.
+    """
+
+    encoded: tuple[EncodedPicture, bytes] | None = None
+    subsampled = False
+
+
+class OutgoingPlanes(ResizedPlanes):
+    """Like :class:`OutgoingPicture`, for a YUV frame that is encoded without converting it."""
+
+    encoded: tuple[EncodedPicture, bytes] | None = None
+    subsampled = True
+
+
+class ModelGroupCodec(GroupCodec):
+    """Encodes a model's input images. Thread-safe."""
+
+    def __init__(self, model: KnownModel) -> None:
+        self._codec = model.codec
+
+    def expected_bytes(self, picture: Any, *, exact: bool) -> float:
+        return _expected_size(self._codec.picture_bytes, exact=exact)
+
+    def detach(self, pictures: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
+        # A backbone's outputs stay on this node and occupy no ring slot.
+        if self._codec.features:
+            return list(pictures)
+        as_planes = for_jpeg and encodes_planes() and self._name(exact=False) != RAW
+        return [self._detach(image, as_planes) for image in pictures]
+
+    def _detach(self, image: Any, as_planes: bool) -> OutgoingPicture | OutgoingPlanes:
+        if isinstance(image, OutgoingPicture | OutgoingPlanes):
+            return image
+        if as_planes and (planes := self._codec.shrink_planes(image)) is not None:
+            return OutgoingPlanes(*planes)
+        resized = OutgoingPicture(*self._codec.shrink([image])[0])
+        # A client's tensor is Frigate's, which cuts it from a 4:2:0 frame.
+        resized.subsampled = isinstance(image, InputImage) or isinstance(image[0], YuvImage)
+        return resized
+
+    def encode_ahead(self, detached: Sequence[OutgoingPicture], *, exact: bool) -> None:
+        missing = [picture for picture in detached if picture.encoded is None]
+        if missing:
+            images, subsampled = [p.image for p in missing], any(p.subsampled for p in missing)
+            headers, parts = encode_pictures(images, self._name(exact=exact), subsampled=subsampled)
+            for picture, header, part in zip(missing, headers, parts, strict=True):
+                picture.encoded = header, part
+
+    def encode(
+        self,
+        group: FrameGroup,
+        detached: Sequence[OutgoingPicture],
+        options: Options,
+        *,
+        exact: bool,
+    ) -> tuple[GroupHeader, list[bytes]]:
+        self.encode_ahead(detached, exact=exact)
+        pictures, parts = zip(*(p.encoded for p in detached if p.encoded is not None), strict=True)
+        reading = pack_reading([p.geometry for p in detached], options, self._codec.form)
+        name = self._name(exact=exact)
+        header = GroupHeader(group.id, group.model, group.variant, name, pictures, reading)
+        return header, list(parts)
+
+    def decode(
+        self, header: GroupHeader, parts: Sequence[bytes | memoryview]
+    ) -> tuple[Sequence[ResizedImage], Options]:
+        geometries, options = unpack_reading(header.reading, self._codec.form)
+        if not len(geometries) == len(header.pictures) == len(parts):
+            raise WireError(
+                f"{len(header.pictures)} images, but {len(geometries)} geometries and "
+                f"{len(parts)} parts"
+            )
+
+        def decode(indices: range) -> list[ResizedImage]:
+            wanted = slice(indices.start, indices.stop)
+            images = decode_pictures(parts[wanted], header.pictures[wanted], header.codec)
+            try:
+                for image in images:
+                    self._codec.check(image)
+            except InputMismatch as error:
+                raise WireError(str(error)) from None
+            return [ResizedImage(*pair) for pair in zip(images, geometries[wanted], strict=True)]
+
+        return LazyImages(range(len(parts)), decode), options
+
+    def _name(self, *, exact: bool) -> str:
+        return choose_codec(self._codec.picture_bytes, exact=exact, colour=self._codec.input.colour)
+
+
+_Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 14)]
+_Place = Annotated[int, msgspec.Meta(ge=0, le=1 << 14)]
+_Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Instant = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+
+
+class _Info(msgspec.Struct, frozen=True, array_like=True):
+    """A serialized FrameInfo. Its times are passed to the operator; the peer does not use them."""
+
+    sequence: _Count
+    incarnation: _Count
+    capture_mono_ns: _Instant
+    capture_utc_ns: _Instant
+    width: _Count
+    height: _Count
+    frame_rate: float
+    origin_ns: _Instant
+
+
+class _Frame(msgspec.Struct, frozen=True, array_like=True):
+    """Marks the next image as argument number *at*.
+
+    The image is a whole frame, or the region *box* (x1, y1, x2, y2) of a frame of *size* (height,
+    width).
+    """
+
+    at: Annotated[int, msgspec.Meta(ge=0, lt=MAX_PICTURES)]
+    colour: Literal["BGR", "RGB", "GRAY"]
+    size: tuple[_Side, _Side] | None = None
+    box: tuple[_Place, _Place, _Place, _Place] | None = None
+
+
+class _Arguments(msgspec.Struct, frozen=True, array_like=True):
+    """A call's serialized arguments. *values* holds the packed non-frame arguments in order."""
+
+    info: _Info
+    frames: Annotated[tuple[_Frame, ...], msgspec.Meta(max_length=MAX_PICTURES)]
+    values: bytes
+
+
+_arguments_decoder = msgspec.msgpack.Decoder(_Arguments)
+
+
+class OutgoingCall(OperatorCall):
+    """An operator call with a copy of its pixels, and its encoded bytes once they are available."""
+
+    encoded: tuple[str, tuple[EncodedPicture, ...], list[bytes]] | None = None
+
+
+class OperatorCallCodec(GroupCodec):
+    """Encodes calls of a custom operator, one call per group. Thread-safe.
+
+    For each frame argument, the region that the operator processes is sent as an image. All other
+    arguments follow in one final part.
+    """
+
+    def __init__(self, operator: RemoteOperator) -> None:
+        self._operator = operator
+
+    def expected_bytes(self, picture: OperatorCall, *, exact: bool) -> float:
+        frames = [value for value in picture.values if isinstance(value, FrameView)]
+        size = sum(view.image.nbytes for view in frames)
+        if len(picture.values) > MAX_PICTURES or size > _MAX_CALL_FRAME_BYTES:
+            return math.inf
+        return _ARGUMENTS_GUESS + sum(
+            _expected_size(view.pixels().nbytes, exact=exact) for view in frames
+        )
+
+    def detach(self, pictures: Sequence[OperatorCall], *, for_jpeg: bool = False) -> list[Any]:
+        if all(isinstance(call, OutgoingCall) for call in pictures):
+            return list(pictures)
+        return [OutgoingCall(*call) for call in self._operator.shrink(pictures)]
+
+    def encode_ahead(self, detached: Sequence[OutgoingCall], *, exact: bool) -> None:
+        for call in detached:
+            _encode_call(call, exact=exact)
+
+    def encode(
+        self, group: FrameGroup, detached: Sequence[OutgoingCall], options: Options, *, exact: bool
+    ) -> tuple[GroupHeader, list[bytes]]:
+        (call,) = detached
+        name, pictures, parts = _encode_call(call, exact=exact)
+        size = len(parts[-1])
+        header = GroupHeader(group.id, group.model, group.variant, name, pictures, arguments=size)
+        return header, parts
+
+    def decode(
+        self, header: GroupHeader, parts: Sequence[bytes | memoryview]
+    ) -> tuple[Sequence[Any], Options]:
+        if not header.arguments:
+            raise WireError("received model input images, but an operator call was offered")
+        return LazyImages(range(1), lambda _: [self._decode_call(header, parts)]), ()
+
+    def _decode_call(
+        self, header: GroupHeader, parts: Sequence[bytes | memoryview]
+    ) -> OperatorCall:
+        *images, packed = parts
+        try:
+            arguments = _arguments_decoder.decode(packed)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise WireError(f"malformed arguments: {error}") from None
+        pictures = decode_pictures(images, header.pictures, header.codec)
+        frames = arguments.frames
+        if len(frames) != len(pictures):
+            raise WireError(f"{len(pictures)} images for {len(frames)} arguments")
+        if sum(math.prod(f.size) for f in frames if f.size) * 3 > _MAX_CALL_FRAME_BYTES:
+            raise WireError(f"frames of more than {_MAX_CALL_FRAME_BYTES >> 20} MB in one call")
+        views = {f.at: _view(f, picture) for f, picture in zip(frames, pictures, strict=True)}
+        count = self._operator.arguments
+        if len(views) != len(pictures) or any(at >= count for at in views):
+            raise WireError(f"the frame positions do not match the operator's {count} arguments")
+        others = iter(unpack_values(arguments.values, expected=count - len(views)))
+        if not math.isfinite(arguments.info.frame_rate):
+            raise WireError("the frame rate is not a number")
+        info = FrameInfo(*msgspec.structs.astuple(arguments.info))
+        values = tuple(views[i] if i in views else next(others) for i in range(count))
+        return OperatorCall(values, info)
+
+
+def _encode_call(
+    call: OutgoingCall, *, exact: bool
+) -> tuple[str, tuple[EncodedPicture, ...], list[bytes]]:
+    """Returns the image codec, the image headers and the parts. Raises WireError."""
+    if call.encoded is None:
+        frames = [(i, v) for i, v in enumerate(call.values) if isinstance(v, FrameView)]
+        others = [value for value in call.values if not isinstance(value, FrameView)]
+        images = [view.pixels() for _, view in frames]
+        largest = max((image.nbytes for image in images), default=0)
+        colour = frames[0][1].colour if frames else "BGR"
+        name = choose_codec(largest, exact=exact, colour=colour)
+        info = _Info(*(getattr(call.info, field) for field in _Info.__struct_fields__))
+        arguments = _encoder.encode(
+            _Arguments(info, tuple(_frame(i, view) for i, view in frames), pack_values(others))
+        )
+        if len(arguments) > MAX_ARGUMENTS_BYTES:
+            raise WireError(
+                f"arguments of {len(arguments)} bytes: at most {MAX_ARGUMENTS_BYTES} can be sent"
+            )
+        try:
+            pictures, parts = encode_pictures(images, name) if images else ((), [])
+        except ValueError as error:
+            raise WireError(str(error)) from None
+        call.encoded = name, pictures, [*parts, arguments]
+    return call.encoded
+
+
+def _frame(at: int, view: FrameView) -> _Frame:
+    if view.box is None:
+        return _Frame(at, view.colour)
+    height, width = view.image.shape[:2]
+    return _Frame(at, view.colour, (height, width), view.box)
+
+
+def _view(frame: _Frame, pixels: NDArray[np.uint8]) -> FrameView:
+    if (pixels.ndim == 2) != (frame.colour == "GRAY") or pixels.shape[2:] not in ((), (3,)):
+        raise WireError(f"an image of shape {pixels.shape} cannot be {frame.colour}")
+    image = pixels.view()  # the decoder may reuse the array itself
+    if frame.box is not None:
+        x1, y1, x2, y2 = frame.box
+        if (
+            frame.size is None
+            or (y2 - y1, x2 - x1) != pixels.shape[:2]
+            or y2 > frame.size[0]
+            or x2 > frame.size[1]
+        ):
+            raise WireError("a region lies outside its frame")
+        image = np.zeros((*frame.size, *pixels.shape[2:]), np.uint8)
+        image[y1:y2, x1:x2] = pixels
+    image.flags.writeable = False
+    return FrameView(image, frame.colour, frame.box)
+
+
+_Time = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+
+
+class _Provenance(msgspec.Struct, frozen=True, array_like=True):
+    """The execution that produced the values, and the duration of each step in ns."""
+
+    execution: Execution
+    queue: _Time = 0
+    prepare: _Time = 0
+    infer: _Time = 0
+    decode: _Time = 0
+
+
+_provenance_decoder = msgspec.msgpack.Decoder(_Provenance)
+
+
+def pack_outcome(outcome: Outcome, execution: Execution, codec: str) -> tuple[bytes, bytes]:
+    """Packs the values and provenance of a peer's group that ran on this node.
+
+    *codec* is the codec of the group's images. Raises WireError if a value cannot be sent.
+    """
+    assert outcome.values is not None
+    way = None if codec == RAW else f"{codec}, decoded by {jpeg_library()}"
+    execution = msgspec.structs.replace(execution, codec=way)
+    t = outcome.times
+    made = _Provenance(execution, t.queue, t.prepare, t.infer, t.decode)
+    return pack_values(outcome.values), _encoder.encode(made)
+
+
+def unpack_outcomes(
+    body: bytes,
+    provenance: bytes,
+    requests: Sequence[Request],
+    counts: Sequence[int],
+    *,
+    wire_ns: int,
+    subsampled: bool = False,
+) -> list[Outcome]:
+    """Converts a peer's response to the outcomes of *requests*, which had *counts* images each.
+
+    *wire_ns* is the transfer time of the group and the response. *subsampled* is whether
+    images were sent as 4:2:0. Raises WireError.
+    """
+    values = iter(unpack_values(body, expected=sum(counts)))
+    try:
+        made = _provenance_decoder.decode(provenance)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise WireError(f"malformed provenance in a response: {error}") from None
+    execution = made.execution
+    if execution.codec is not None:
+        way = f"{execution.codec}, coded by {jpeg_library()}{' as 4:2:0' * subsampled}"[:256]
+        execution = msgspec.structs.replace(execution, codec=way)
+    times = Times(made.queue, made.prepare, made.infer, made.decode, wire_ns)
+    return [
+        Outcome(request, values=list(islice(values, count)), times=times, execution=execution)
+        for request, count in zip(requests, counts, strict=True)
+    ]
+
+
+def _expected_size(raw: int, *, exact: bool) -> float:
+    return raw if choose_codec(raw, exact=exact) == RAW else raw * _JPEG_SHARE

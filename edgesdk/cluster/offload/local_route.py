@@ -1,0 +1,97 @@
+"""Runs a member's requests as a standalone node would, while the cluster has no bearing on them.
+
+A camera's frames then need no reservation and no copy, so membership costs next to nothing until a
+peer can help.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from edgesdk.cluster.offload.codec import model_key
+from edgesdk.runtime.execution.request import LocalQueue
+from edgesdk.runtime.pipeline.camera_pipeline import NO_DEADLINE_NS
+
+if TYPE_CHECKING:
+    from edgesdk.balance import Balancer
+    from edgesdk.cluster.offload.client import OffloadCounts
+    from edgesdk.cluster.offload.node_scheduler import NodeScheduler
+    from edgesdk.runtime.execution.request import Outcome, Request
+    from edgesdk.runtime.executor_pool import ExecutorPool
+
+# Served images are reported to the balancer in sums this often; a drop is reported at once.
+_REPORT_NS = 200_000_000
+_CLIENT_DEPTH = 64  # several clients may find the device idle at the same moment
+
+
+class LocalRoute:
+    """Submits requests past *balancer*, which *lock* guards. Thread-safe.
+
+    *step* passes an event to the balancer and executes its decisions. *counts* are the member's.
+    """
+
+    def __init__(
+        self,
+        balancer: Balancer,
+        lock: threading.Lock,
+        step: Callable[[Callable[[Balancer, int], object]], object],
+        scheduler: NodeScheduler,
+        pool: ExecutorPool,
+        counts: OffloadCounts,
+    ) -> None:
+        self._balancer, self._lock, self._step = balancer, lock, step
+        self._scheduler, self._pool, self._counts = scheduler, pool, counts
+        self._served: dict[int, int] = {}  # images that the balancer does not know of, by model
+        self._report_ns = 0
+        self._client_queues: dict[int, LocalQueue] = {}  # by model
+
+    def take(self, request: Request, now_ns: int) -> bool:
+        """Submits *request* and returns True, or returns False if it must be routed."""
+        terms, key = request.terms, model_key(request.model.digest)
+        model = self._scheduler.loaded(key)
+        if terms is None or model is None:
+            return False
+        variant, queue = self._scheduler.variant(key) if terms.exact else 0, terms.queue
+        with self._lock:
+            if queue is not None:
+                alone = self._balancer.is_alone(key, variant, terms.reach, now_ns)
+            else:
+                # On a busy device, the balancer shares the time among clients.
+                alone = terms.interactive and self._pool.executor.is_idle
+                alone = alone and not self._balancer.has_holder(key, variant, terms.reach)
+        if not alone:
+            return False
+        if queue is None and (queue := self._client_queues.get(key)) is None:
+            queue = self._client_queues[key] = LocalQueue("", 1.0, NO_DEADLINE_NS, _CLIENT_DEPTH)
+        done = request.done
+        request.done = partial(self._ended, key, len(request.pictures), done)
+        if self._pool.submit_queued(request, model, queue):
+            return True
+        request.done = done
+        return False
+
+    def _ended(
+        self, key: int, items: int, done: Callable[[Outcome], None], outcome: Outcome
+    ) -> None:
+        done(outcome)
+        now, served = time.monotonic_ns(), outcome.dropped is None
+        with self._lock:
+            self._counts.kept += served
+            self._counts.dropped += not served
+            if served:
+                self._served[key] = self._served.get(key, 0) + items
+                if now < self._report_ns:
+                    return
+            sums, self._served, self._report_ns = self._served, {}, now + _REPORT_NS
+
+        def report(balancer: Balancer, now_ns: int) -> None:
+            for model, count in sums.items():
+                balancer.ended_alone(model, count, True, now_ns)
+            if not served:
+                balancer.ended_alone(key, items, False, now_ns)
+
+        self._step(report)

@@ -1,0 +1,217 @@
+"""Presents a node's executors to the balancer as a single scheduler."""
+
+from __future__ import annotations
+
+import threading
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from itertools import count
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from edgesdk.balance import LocalScheduler
+from edgesdk.cluster.offload.codec import execution_key, model_key
+from edgesdk.cluster.offload.speed_check import SpeedCheck
+from edgesdk.core.sched import Reservation
+from edgesdk.runtime.models.session import KnownModel
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.execution.executor import Executor
+    from edgesdk.runtime.execution.request import ModelRef, Runnable
+    from edgesdk.runtime.execution.reservations import GroupReservation
+
+_ACCELERATOR = 0
+
+
+class _Here(NamedTuple):
+    """A loaded model or a custom operator. *number* identifies its executor."""
+
+    executor: Executor
+    model: Runnable
+    variant: int
+    number: int
+
+
+class NodeScheduler(LocalScheduler):
+    """Presents the node's executors to the balancer as a single scheduler. Thread-safe.
+
+    executors: returns the executors of the node's accelerators.
+    own: returns the executors of custom operators.
+    slots: the number of models that can be loaded at once.
+
+    :class:`ModelPlacer` maintains the catalogue of loadable models.
+    """
+
+    def __init__(
+        self,
+        executors: Callable[[], Iterable[Executor]],
+        own: Callable[[], Iterable[Executor]] = tuple,
+        *,
+        slots: int = 8,
+    ) -> None:
+        self._accelerators, self._own, self._slots = executors, own, slots
+        self.catalogue: dict[int, Sequence[int]] = {}
+        """Loadable models, with the expected cost in ns of batches of 1, 2, ... items."""
+        self.loading: dict[int, int] = {}
+        """Models that are being loaded, with the time at which each will be ready."""
+        self.received_bytes: Callable[[int], tuple[int, int]] = super().held_bytes
+        """Implements :meth:`held_bytes`; set once there is a transport."""
+        self._lock = threading.Lock()
+        self._speed_check = SpeedCheck()
+        self._numbers = count(1)
+        self._reserved: dict[int, tuple[Executor, GroupReservation]] = {}
+        self._models: dict[int, _Here] = {}
+        self._variants: dict[int, int] = {}
+        self._presumed: dict[int, int] = {}  # for models that were never loaded here
+
+    def refresh(self) -> bool:
+        """Updates the models that the executors can run, and returns whether they changed."""
+        found: dict[int, _Here] = {}
+        every = [(at, model, _ACCELERATOR) for at in self._accelerators() for model in at.models()]
+        own = [(at, model, _number(at)) for at in self._own() for model in at.models()]
+        # A digest lists a limited number of keys, so put the most expensive operators first.
+        every += sorted(own, key=lambda one: -one[0].cost_ns(one[1], 1))
+        for executor, model, number in every:
+            key = model_key(model.digest)
+            if key not in found:
+                known = self._models.get(key)
+                same = known is not None and known.model is model
+                variant = known.variant if known and same else execution_key(model.execution())
+                found[key] = _Here(executor, model, variant, number)
+        changed = self._models.keys() != found.keys()
+        if changed:
+            self._presumed = {}
+            self._speed_check.forget_all()
+        self._models = found
+        self._variants.update((key, here.variant) for key, here in found.items())
+        return changed
+
+    def variant_of(self, model: ModelRef) -> int:
+        """Returns the execution key that *model* has, had or would have here, or 0 if unknown.
+
+        The key of a model that was never loaded is known only if it has a single file and all other
+        models share one runtime.
+        """
+        key = model_key(model.digest)
+        found = self._variants.get(key) or self._presumed.get(key)
+        if found is None:
+            found = self._presumed[key] = self._presume(model)
+        return found
+
+    def _presume(self, model: ModelRef) -> int:
+        if not isinstance(model, KnownModel):
+            return 0
+        here = {
+            replace(at.model.execution(), model="", node="")
+            for at in list(self._models.values())
+            if at.number == _ACCELERATOR
+        }
+        files = sum(map(model.card.is_present, model.card.variants))
+        if len(here) != 1 or files != 1 or not model.fingerprint:
+            return 0
+        return execution_key(replace(here.pop(), model=model.fingerprint))
+
+    def names(self, models: Iterable[int]) -> list[str]:
+        here = self._models
+        return sorted(here[model].model.name for model in models if model in here)
+
+    def executor_of(self, model: ModelRef) -> Executor | None:
+        found = self._models.get(model_key(model.digest))
+        return None if found is None else found.executor
+
+    def loaded(self, key: int) -> Runnable | None:
+        """Returns the model of *key* if it is loaded on an accelerator."""
+        found = self._models.get(key)
+        return found.model if found is not None and found.number == _ACCELERATOR else None
+
+    def idle(self, model: ModelRef) -> bool:
+        executor = self.executor_of(model)
+        where = self._accelerators() if executor is None else (executor,)
+        return not any(executor.waiting() for executor in where)
+
+    def take(self, reservation: Reservation) -> tuple[Executor, GroupReservation] | None:
+        """Removes and returns the executor and its reservation, or None if it no longer exists."""
+        with self._lock:
+            return self._reserved.pop(reservation.id, None)
+
+    # The :class:`LocalScheduler` interface. *when* holds release_ns, deadline_ns and now_ns.
+
+    def quote(self, model: int, items: int, **when: int) -> int | None:
+        found = self._models.get(model)
+        return None if found is None else found.executor.quote(found.model, items, **when)
+
+    def reserve(self, model: int, items: int, **when: int) -> Reservation | None:
+        found = self._models.get(model)
+        reserved = None if found is None else found.executor.reserve(found.model, items, **when)
+        if found is None or reserved is None:
+            return None
+        self._speed_check.used(found.model, when["now_ns"])
+        with self._lock:
+            number = next(self._numbers)
+            self._reserved[number] = found.executor, reserved
+        return Reservation(number, reserved.ends_ns)
+
+    def cancel(self, reservation: Reservation) -> None:
+        found = self.take(reservation)
+        if found is not None:
+            found[0].cancel(found[1])
+
+    def cost_ns(self, model: int, items: int) -> int:
+        found = self._models.get(model)
+        return 0 if found is None else found.executor.cost_ns(found.model, items)
+
+    def measure(self, model: int, now_ns: int) -> None:
+        found = self._models.get(model)
+        if found is not None:
+            self._speed_check.check(found.executor, found.model, now_ns)
+
+    def reconsider(self, model: int, items: int, left_ns: int) -> None:
+        """Notifies the executor that a group was dropped; see :meth:`Executor.reconsider`."""
+        found = self._models.get(model)
+        if found is not None:
+            found.executor.reconsider(found.model, items, left_ns)
+
+    def residents(self) -> Sequence[int]:
+        return [key for key, at in self._models.items() if at.number == _ACCELERATOR]
+
+    def installed(self) -> Sequence[int]:
+        return [key for key, at in self._models.items() if at.number != _ACCELERATOR]
+
+    def executor_number(self, model: int) -> int:
+        found = self._models.get(model)
+        return _ACCELERATOR if found is None else found.number
+
+    def variant(self, model: int) -> int:
+        found = self._models.get(model)
+        return 0 if found is None else found.variant
+
+    def backlog_ns(self, now_ns: int) -> int:
+        return max((executor.backlog_ns(now_ns) for executor in self._executors()), default=0)
+
+    def utilisation(self) -> float:
+        return max((executor.utilisation() for executor in self._executors()), default=0.0)
+
+    def _executors(self) -> list[Executor]:
+        return [*self._accelerators(), *self._own()]
+
+    def ready_ns(self, model: int) -> int | None:
+        return self.loading.get(model)
+
+    def loadable(self) -> Sequence[int]:
+        return sorted(self.catalogue)
+
+    def expected_ns(self, model: int, items: int) -> int:
+        costs = self.catalogue.get(model) or (0,)
+        known = costs[min(items, len(costs)) - 1] * max(items, len(costs)) // len(costs)
+        return self.cost_ns(model, items) or known
+
+    def slots(self) -> int:
+        return self._slots
+
+    def held_bytes(self, sender: int) -> tuple[int, int]:
+        return self.received_bytes(sender)
+
+
+def _number(executor: Executor) -> int:
+    return zlib.crc32(executor.device.encode()) or 1

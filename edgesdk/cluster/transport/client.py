@@ -1,0 +1,363 @@
+"""Sends frame groups to peers, and reads their answers on the transport's thread.
+
+All groups for a peer share one connection, so the number of calls in flight costs no threads. A
+peer of release 7956fbe8 or earlier takes one call at a time on a connection, and gets several.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import selectors
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+from edgesdk.balance.interface import MAX_CALLS
+from edgesdk.cluster.transport.call import CallFailure, GroupCall, Reason, Reply
+from edgesdk.cluster.transport.connection import RECORD_BYTES, Address, SecureConnection
+from edgesdk.cluster.transport.framing import take_answer
+from edgesdk.cluster.transport.group_format import (
+    MAX_GROUP_BYTES,
+    MAX_REPLY_BYTES,
+    TOKEN_BYTES,
+    GroupHeader,
+)
+from edgesdk.cluster.transport.loop import SocketLoop
+from edgesdk.cluster.transport.stream import CallStream
+from edgesdk.errors import MalformedMessage, PeerError
+
+# A peer that takes one call at a time allows a node eight connections; requests need some of them.
+_SERIAL_CONNECTIONS = 6
+_QUEUED_BYTES = 24 << 20
+_IDLE_SECONDS = 60.0
+_M_ARENA_MAX = -8  # malloc.h
+_DIAL_SECONDS = 1.0
+# After a failed dial, calls fail with the same cause for this long, so a dead peer costs one dial
+# per period.
+_RETRY_NS = 100_000_000
+# A slightly late response does not cost the connection.
+_GRACE_NS = 100_000_000
+_RECORDS_AT_ONCE = 64  # so that a long answer does not delay the balancer's messages
+_NO_WAY = {"unreachable", "silent", "not listening", "protocol", "refused"}
+
+
+def call_limit(calls: int) -> int:
+    """Returns how many groups can be in flight to a peer that accepts *calls* per connection."""
+    return min(calls, MAX_CALLS) if calls > 1 else _SERIAL_CONNECTIONS
+
+
+class Addressee(Protocol):
+    """The attributes of a peer that a call needs; see
+    :class:`edgesdk.cluster.transport.endpoint.Peer`."""
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def address(self) -> Address: ...
+
+
+@dataclass(eq=False, slots=True)
+class _Link:
+    """A connection to a peer, with the calls on it that are unanswered, even if they have ended."""
+
+    stream: CallStream
+    capacity: int
+    calls: dict[bytes, GroupCall] = field(default_factory=dict)  # by token
+    received: bytearray = field(default_factory=bytearray)
+    heard_ns: int = 0
+
+
+@dataclass(eq=False, slots=True)
+class _PeerCalls:
+    """The pending calls and connections of one peer. Guarded by the client's lock."""
+
+    node_id: str
+    address: Address
+    waiting: deque[GroupCall] = field(default_factory=deque)
+    links: list[_Link] = field(default_factory=list)
+    dialling: int = 0
+    gone: bool = False
+    failure: tuple[Reason, str] = ("unreachable", "")
+    retry_ns: int = 0
+
+
+class CallClient:
+    """Sends frame groups to peers. Thread-safe.
+
+    loop: reads the answers, and must call :meth:`expire` regularly.
+    connect: opens a connection to a peer, or raises PeerError.
+    tell_cancelled: sends the peer a cancel message for a token. Returns False if it could not.
+    """
+
+    def __init__(
+        self,
+        loop: SocketLoop,
+        *,
+        connect: Callable[[Addressee, float], SecureConnection],
+        tell_cancelled: Callable[[str, bytes], bool],
+    ) -> None:
+        self._loop, self._connect, self._tell_cancelled = loop, connect, tell_cancelled
+        self._lock = threading.Lock()
+        self._peers: dict[str, _PeerCalls] = {}
+        self._links: dict[_Link, _PeerCalls] = {}  # including those of forgotten peers
+        self._counts: Counter[str] = Counter()
+        self._record = memoryview(bytearray(RECORD_BYTES))
+        self._closed = False
+        # Each caller has a thread on this node, which would retain about 130 KB in its own arena.
+        if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+            mallopt(_M_ARENA_MAX, 2)
+
+    def deliver(
+        self,
+        to: Addressee,
+        token: bytes,
+        header: GroupHeader,
+        parts: Sequence[bytes],
+        *,
+        time_left_ns: int,
+        done: Callable[[Reply | CallFailure], None],
+    ) -> GroupCall:
+        """Sends a group to the peer *to*, which accepted it with *token* (16 bytes). Never blocks.
+
+        *parts* has one entry per image, with the sizes in *header*. *done* is called exactly once,
+        on any thread and possibly before this method returns. It must not block.
+
+        A call to a silent peer may end 0.35 s after its deadline; cancel it if that matters. After
+        a failure with *sent* true, the peer may still have run the group.
+
+        Raises ValueError if the token, header and parts are inconsistent.
+        """
+        if len(token) != TOKEN_BYTES:
+            raise ValueError(f"a token must have {TOKEN_BYTES} bytes, not {len(token)}")
+        if [len(part) for part in parts] != header.sizes:
+            raise ValueError("the part sizes do not match the header")
+        ended = partial(self._ended, done)
+        call = GroupCall(
+            to.node_id, token, header, parts, time_left_ns, done=ended, cancelled=self._cancelled
+        )
+        known = self._peers.get(to.node_id)
+        if known is not None and known.address != to.address:
+            self.forget(to.node_id, "has moved")
+        with self._lock:
+            refusal = self._enqueue(to, call)
+        if refusal is not None:
+            call.fail(*refusal)
+        return call
+
+    def prepare(self, to: Addressee) -> None:
+        """Opens a call connection to a peer in the background, unless one exists."""
+        with self._lock:
+            peer = self._calls_to(to)
+            is_unconnected = not (self._closed or peer.links or peer.dialling)
+            if is_unconnected and time.monotonic_ns() >= peer.retry_ns:
+                self._dial(peer)
+
+    def connected(self) -> list[str]:
+        with self._lock:
+            return [peer.node_id for peer in self._peers.values() if peer.links]
+
+    def connections(self) -> list[SecureConnection]:
+        with self._lock:
+            return [link.stream.connection for link in self._links]
+
+    def forget(self, node_id: str, why: str = "has left the cluster") -> None:
+        """Closes the connections to a peer; calls in flight end as ``lost``."""
+        with self._lock:
+            peer = self._peers.pop(node_id, None)
+            if peer is None:
+                return
+            peer.gone = True
+            for link in peer.links:
+                link.stream.connection.abort()
+        self._fail_waiting(peer, "unreachable", f"{node_id} {why}")
+
+    def disconnect(self, condition: Callable[[SecureConnection], bool]) -> None:
+        with self._lock:
+            for link in self._links:
+                if condition(link.stream.connection):
+                    link.stream.connection.abort()
+
+    def expire(self, now_ns: int) -> None:
+        """Ends the calls whose deadline has passed, and closes silent and unused connections."""
+        expired: list[GroupCall] = []
+        with self._lock:
+            for peer in self._peers.values():
+                expired += [call for call in peer.waiting if call.deadline_ns <= now_ns]
+                peer.waiting = deque(call for call in peer.waiting if call.deadline_ns > now_ns)
+            for link in self._links:
+                late = [c for c in link.calls.values() if c.deadline_ns + _GRACE_NS <= now_ns]
+                expired += late
+                # A peer answers every call by its deadline. If it does not, TCP may be backing off
+                # after an outage, from which a new connection recovers sooner.
+                is_stuck = any(link.heard_ns < call.deadline_ns for call in late)
+                unused_seconds = now_ns / 1e9 - link.stream.connection.used
+                if is_stuck or (not link.calls and unused_seconds > _IDLE_SECONDS):
+                    link.stream.connection.abort()
+        for call in expired:
+            call.expire()
+
+    def close(self) -> None:
+        """Ends all calls as ``closed`` and closes all connections. The loop must have stopped."""
+        with self._lock:
+            self._closed = True
+            links, peers = list(self._links), list(self._peers.values())
+            calls = [call for link in links for call in link.calls.values()]
+            self._links, self._peers = {}, {}
+        for call in calls:
+            call.fail("closed", "this node is closing")
+        for peer in peers:
+            self._fail_waiting(peer, "closed", "this node is closing")
+        for link in links:
+            link.stream.close()
+
+    def counters(self) -> Mapping[str, int]:
+        with self._lock:
+            return dict(self._counts)
+
+    def _ended(
+        self, done: Callable[[Reply | CallFailure], None], outcome: Reply | CallFailure
+    ) -> None:
+        with self._lock:
+            self._counts["answered" if isinstance(outcome, Reply) else outcome.reason] += 1
+        done(outcome)
+
+    def _cancelled(self, call: GroupCall) -> None:
+        if call.sent and not self._tell_cancelled(call.node_id, call.token):
+            with self._lock:
+                for link in self._links:
+                    if call.token in link.calls and all(c.over for c in link.calls.values()):
+                        link.stream.connection.abort()
+
+    def _enqueue(self, to: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
+        """Queues *call* for its peer, or returns the reason for refusing it. Requires the lock."""
+        size = call.payload_bytes
+        if self._closed:
+            return "closed", "this node is closing"
+        if size > MAX_GROUP_BYTES:
+            return "overflow", f"a group of {size} bytes exceeds the limit of {MAX_GROUP_BYTES}"
+        peer = self._calls_to(to)
+        waiting_bytes = sum(other.payload_bytes for other in peer.waiting if not other.over)
+        if len(peer.waiting) >= MAX_CALLS or waiting_bytes + size > _QUEUED_BYTES:
+            return "overflow", f"the send queue for {to.node_id} is full"
+        if any(call.token in link.calls for link in peer.links):
+            return "token", f"a group with this token is already in flight to {to.node_id}"
+        if call.handed_ns < peer.retry_ns:
+            return peer.failure
+        peer.waiting.append(call)
+        self._write_waiting(peer)
+        return None
+
+    def _calls_to(self, to: Addressee) -> _PeerCalls:
+        peer = self._peers.get(to.node_id)
+        if peer is None:
+            peer = self._peers[to.node_id] = _PeerCalls(to.node_id, to.address)
+        return peer
+
+    def _fail_waiting(self, peer: _PeerCalls, reason: Reason, message: str) -> None:
+        with self._lock:
+            waiting, peer.waiting = peer.waiting, deque()
+        for call in waiting:
+            call.fail(reason, message)
+
+    def _write_waiting(self, peer: _PeerCalls) -> None:
+        """Writes queued calls while a connection takes them, or dials. Requires the lock."""
+        for link in peer.links:
+            while peer.waiting and len(link.calls) < link.capacity and not link.stream.unsent_bytes:
+                call, now_ns = peer.waiting.popleft(), time.monotonic_ns()
+                if call.deadline_ns <= now_ns:
+                    self._loop.post(call.expire)
+                elif (frame := call.begin(now_ns)) is not None:
+                    link.calls[call.token] = call
+                    link.stream.connection.used = now_ns / 1e9
+                    self._counts["sent"] += 1
+                    self._counts["bytes"] += call.payload_bytes
+                    if not link.stream.write(frame):
+                        self._loop.post(self._watch, link)
+        most = _SERIAL_CONNECTIONS if peer.links and peer.links[0].capacity == 1 else 1
+        while peer.dialling < min(len(peer.waiting), most - len(peer.links)):
+            self._dial(peer)
+
+    def _dial(self, peer: _PeerCalls) -> None:
+        peer.dialling += 1
+        threading.Thread(target=self._open, args=(peer,), name="cluster-dial", daemon=True).start()
+
+    def _open(self, peer: _PeerCalls) -> None:
+        """Opens a connection. If that fails, so do the waiting calls, and new ones for a while."""
+        try:
+            connection = self._connect(peer, time.monotonic() + _DIAL_SECONDS)
+        except PeerError as error:
+            reason: Reason = "certificate"
+            if error.cause == "identity":
+                reason = "identity"
+            elif error.cause in _NO_WAY:
+                reason = "unreachable"
+            with self._lock:
+                peer.dialling -= 1
+                peer.failure, peer.retry_ns = (reason, str(error)), time.monotonic_ns() + _RETRY_NS
+            self._fail_waiting(peer, reason, str(error))
+            return
+        link = _Link(CallStream(connection), min(connection.hello.calls, MAX_CALLS))
+        with self._lock:
+            peer.dialling -= 1
+            if self._closed or peer.gone:
+                connection.close()
+                return
+            self._counts["connections"] += 1
+            self._links[link] = peer
+            peer.links.append(link)
+            self._loop.post(self._loop.add, link.stream.sock, partial(self._ready, link))
+            for call in peer.waiting:
+                call.held_up(time.monotonic_ns())
+            self._write_waiting(peer)
+
+    # The other methods run on the loop.
+
+    def _watch(self, link: _Link) -> None:
+        if link in self._links:
+            self._loop.watch_writes(link.stream.sock, True)
+
+    def _ready(self, link: _Link, mask: int) -> None:
+        peer = self._links.get(link)
+        if peer is None:
+            return
+        if mask & selectors.EVENT_WRITE and link.stream.flush():
+            self._loop.watch_writes(link.stream.sock, False)
+        try:
+            if mask & selectors.EVENT_READ:
+                self._read_answers(link)
+        except MalformedMessage as error:
+            self._drop(link, "malformed", str(error))
+        except OSError as error:
+            self._drop(link, "lost", f"the connection to {peer.node_id} broke: {error}")
+        if peer.waiting:
+            with self._lock:
+                self._write_waiting(peer)
+
+    def _read_answers(self, link: _Link) -> None:
+        for _ in range(_RECORDS_AT_ONCE):
+            count = link.stream.receive(self._record)
+            link.received += self._record[:count]
+            link.heard_ns = time.monotonic_ns()
+            while (answer := take_answer(link.received, MAX_REPLY_BYTES)) is not None:
+                with self._lock:
+                    call = link.calls.pop(answer.token, None)
+                if call is None:
+                    raise MalformedMessage("a response belongs to no call")
+                call.answered(answer, link.heard_ns)
+            if count < RECORD_BYTES:  # the selector reports any further records
+                return
+
+    def _drop(self, link: _Link, reason: Reason, message: str) -> None:
+        with self._lock:
+            peer = self._links.pop(link, None)
+            if peer is None:  # closed meanwhile
+                return
+            peer.links.remove(link)
+        self._loop.remove(link.stream.sock)
+        link.stream.close()
+        for call in link.calls.values():
+            call.fail(reason, message)

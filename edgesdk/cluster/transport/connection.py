@@ -1,0 +1,391 @@
+"""TLS connections between nodes.
+
+The listening side sends its hello first. In TLS 1.3 a client completes its handshake before the
+server has validated its certificate, so the client's first read returns either the hello or the
+rejection. A hello is a msgpack array with a two-byte length prefix, to which newer versions
+may append elements.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Annotated
+
+import msgspec
+
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.tls import TlsContexts, authenticated, explain
+from edgesdk.errors import MalformedMessage, PeerError
+
+Address = tuple[str, int]
+
+PROTOCOL = 1
+MESSAGES, CALLS = 1, 2
+"""The purpose of a connection: the *kind* in the client's hello."""
+
+PING, PONG, BYE, CANCEL, REVOCATIONS, DUPLICATE = range(0x80, 0x86)
+"""The transport's own kinds of message."""
+
+RENEWAL = b"R"
+"""Precedes the TLS handshake of a certificate renewal. No TLS record starts with this byte."""
+
+HANDSHAKE_SECONDS = 3.0
+MAX_MESSAGE = 4096
+"""Bytes that one message has at most."""
+RECORD_BYTES = 16384
+"""Bytes that one TLS record has at most."""
+
+_MAX_HELLO = 1024
+_BUFFER = 1 << 16
+# Fields of Linux's struct tcp_info: bytes received, segments out and in, bytes sent. A segment has
+# 52 bytes of headers (IPv4, and TCP with timestamps).
+_TCP_INFO = struct.Struct("=128x Q II 56x Q")
+_SEGMENT_BYTES = 52
+_LENGTH = struct.Struct("!H")
+
+# How long a refused peer may take to read the reason before the socket is closed under it.
+_LINGER_SECONDS = 0.25
+_PIECE = 1 << 16
+
+_U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Text = Annotated[str, msgspec.Meta(max_length=64)]
+
+
+class Hello(msgspec.Struct, frozen=True, array_like=True):
+    """The first message from each side of a connection.
+
+    kind: :data:`MESSAGES` or :data:`CALLS`.
+    incarnation: a random number per process, which reveals a restart.
+    revocations: the number of the sender's revocation list.
+    port: the sender's listening port, or 0.
+    calls: how many frame groups may be in flight to the sender on one connection.
+    """
+
+    protocol: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
+    kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
+    incarnation: _U63
+    revocations: _U63
+    port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    site: _Text = ""
+    version: _Text = ""
+    calls: Annotated[int, msgspec.Meta(ge=1)] = 1
+
+
+_hellos = msgspec.msgpack.Decoder(Hello)
+
+
+@contextmanager
+def explained(address: Address) -> Iterator[None]:
+    """Converts connection errors to a PeerError that names *address* and the cause."""
+    where = f"{address[0]}:{address[1]}"
+    try:
+        yield
+    except PeerError as error:
+        raise PeerError(f"{where}: {error}", cause=error.cause) from None
+    except MalformedMessage as error:
+        raise PeerError(f"{where}: {error}", cause="protocol") from None
+    except OSError as error:
+        raise explain(error, where) from None
+
+
+class SecureConnection:
+    """A TLS connection to an authenticated node of the cluster.
+
+    Use it from one thread at a time, as OpenSSL requires. Any thread may call :meth:`abort`.
+    Deadlines are ``time.monotonic()`` values. Reads and writes raise OSError, including
+    TimeoutError.
+    """
+
+    __slots__ = ("address", "certificate", "hello", "sock", "subject", "used")
+
+    def __init__(
+        self, sock: ssl.SSLSocket, address: Address, credentials: Credentials, hello: Hello
+    ) -> None:
+        """Raises PeerError if the other end of *sock* is no member of the same cluster."""
+        self.sock = sock
+        self.address = address
+        self.subject, self.certificate = authenticated(sock, credentials)
+        self.hello = hello
+        self.used = time.monotonic()
+
+    @classmethod
+    def connect(
+        cls,
+        contexts: TlsContexts,
+        address: Address,
+        hello: Hello,
+        *,
+        deadline: float,
+        expected: str | None = None,
+        source: Address | None = None,
+    ) -> SecureConnection:
+        """Connects to the member that listens at *address*.
+
+        expected: the node id that must answer there. Raises PeerError, which names the cause.
+        """
+        with explained(address):
+            try:
+                left = max(0.001, deadline - time.monotonic())
+                plain = socket.create_connection(address, left, source)
+            except socket.gaierror as error:
+                raise PeerError(
+                    f"cannot resolve the host name ({error.strerror})", cause="unreachable"
+                ) from None
+            except TimeoutError:
+                raise PeerError(
+                    "no response: the machine is off or not on this network, or a firewall drops "
+                    "TCP",
+                    cause="unreachable",
+                ) from None
+        return cls.greet(contexts, plain, address, hello, deadline=deadline, expected=expected)
+
+    @classmethod
+    def greet(
+        cls,
+        contexts: TlsContexts,
+        plain: socket.socket,
+        address: Address,
+        hello: Hello,
+        *,
+        deadline: float,
+        expected: str | None = None,
+    ) -> SecureConnection:
+        """Does the client's part over a socket that is connected, and takes the socket over."""
+        sock = plain
+        with explained(address):
+            try:
+                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                plain.settimeout(max(0.001, deadline - time.monotonic()))
+                # The server name lets a proxy in front of several nodes route the connection.
+                name = _server_name(expected)
+                sock = secure = contexts.client().wrap_socket(plain, server_hostname=name)
+                connection = cls(secure, address, contexts.credentials, hello)
+                found = connection.subject.node_id
+                if expected is not None and found != expected:
+                    raise PeerError(
+                        f"connected to {found}, but expected {expected}", cause="identity"
+                    )
+                connection.hello = connection._read_hello(deadline)
+                connection._write_hello(hello, deadline)
+                return connection
+            except BaseException:
+                sock.close()
+                raise
+
+    @classmethod
+    def accept(
+        cls, contexts: TlsContexts, sock: ssl.SSLSocket, address: Address, hello: Hello
+    ) -> SecureConnection:
+        """Performs the server handshake within 3 seconds, and closes *sock* on failure.
+
+        *address* is where the client connects from. Raises PeerError, which names the cause.
+        """
+        deadline = time.monotonic() + HANDSHAKE_SECONDS
+        with explained(address):
+            try:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.settimeout(HANDSHAKE_SECONDS)
+                sock.do_handshake()
+                connection = cls(sock, address, contexts.credentials, hello)
+                connection._write_hello(hello, deadline)
+                connection.hello = connection._read_hello(deadline)
+                return connection
+            except BaseException:
+                _close_gently(sock)
+                raise
+
+    def read(self, count: int, deadline: float) -> bytes:
+        """Reads exactly *count* bytes, allocating memory only as they arrive."""
+        pieces = []
+        while count:
+            self._allow(deadline)
+            piece = self.sock.recv(min(count, _PIECE))
+            if not piece:
+                raise ConnectionResetError("the peer closed the connection")
+            pieces.append(piece)
+            count -= len(piece)
+        self.used = time.monotonic()
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def write(self, data: bytes | memoryview, deadline: float) -> None:
+        self._allow(deadline)
+        self.sock.sendall(data)
+        self.used = time.monotonic()
+
+    def abort(self) -> None:
+        """Ends the connection under the thread that uses it, which closes it. Any thread."""
+        # SSLSocket.shutdown would take the TLS object from that thread.
+        with suppress(OSError):
+            socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self.sock.close()
+
+    def close_gently(self) -> None:
+        """Closes the connection after giving the peer a moment to read the last data."""
+        _close_gently(self.sock)
+
+    def _allow(self, deadline: float) -> None:
+        left = deadline - time.monotonic()
+        if left <= 0:
+            raise TimeoutError("the deadline has passed")
+        self.sock.settimeout(left)
+
+    def _write_hello(self, hello: Hello, deadline: float) -> None:
+        data = msgspec.msgpack.encode(hello)
+        self.write(_LENGTH.pack(len(data)) + data, deadline)
+
+    def _read_hello(self, deadline: float) -> Hello:
+        (length,) = _LENGTH.unpack(self.read(_LENGTH.size, deadline))
+        if length > _MAX_HELLO:
+            raise MalformedMessage(f"a hello of {length} bytes exceeds the limit of {_MAX_HELLO}")
+        try:
+            return _hellos.decode(self.read(length, deadline))
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise MalformedMessage(f"malformed hello: {error}") from None
+
+
+class MessageLink:
+    """Carries messages over a connection. Any thread writes, the transport's loop reads; OpenSSL is
+    used by one thread at a time, under the lock."""
+
+    def __init__(self, connection: SecureConnection, now_ns: int) -> None:
+        self.connection = connection
+        self.sock = connection.sock
+        self.sock.setblocking(False)
+        # The kernel would keep megabytes for a peer that is frozen, all of them old news.
+        for buffer in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+            self.sock.setsockopt(socket.SOL_SOCKET, buffer, _BUFFER)
+        self.opened_ns = now_ns
+        self.sent_ns = 0
+        self._messages_in = self._messages_out = self._lost = 0
+        self._lock = threading.Lock()
+        self._open = True
+        self._received = b""
+        # Unsent data. OpenSSL requires a retry with the same bytes.
+        self._kept = b""
+
+    def write(self, data: bytes) -> bool:
+        """Sends a message without blocking. It is lost if the socket is full.
+
+        Returns False if the loop must call :meth:`flush` when the socket is writable.
+        """
+        with self._lock:
+            if not self._open:
+                return True
+            if self._kept and not self._push():
+                self._lost += 1
+                return True
+            self._kept = _LENGTH.pack(len(data)) + data
+            self._messages_out += 1
+            self.sent_ns = time.monotonic_ns()
+            return self._push()
+
+    def flush(self) -> bool:
+        """Sends the buffered data, and returns whether all of it was sent."""
+        with self._lock:
+            return not self._kept or not self._open or self._push()
+
+    def read(self) -> tuple[list[bytes], bool]:
+        """Returns the messages that are there, and whether the connection has ended.
+
+        Raises MalformedMessage for one that is too long.
+        """
+        messages: list[bytes] = []
+        with self._lock:
+            for _ in range(64):
+                try:
+                    data = self.sock.recv(RECORD_BYTES)
+                except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                    break
+                except OSError:
+                    return messages, True
+                if not data:
+                    return messages, True
+                self._take_apart(self._received + data, messages)
+        return messages, False
+
+    def retransmits(self) -> int:
+        try:
+            return self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]
+        except OSError:
+            return 0
+
+    def close(self) -> None:
+        with self._lock:
+            self._open = False
+            self.sock.close()
+
+    def _push(self) -> bool:
+        try:
+            self.sock.send(self._kept)
+        except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
+            return False
+        except OSError:
+            pass  # the loop detects the error on its next read
+        self._kept = b""
+        return True
+
+    def _take_apart(self, data: bytes, messages: list[bytes]) -> None:
+        at = 0
+        while len(data) - at >= _LENGTH.size:
+            end = at + _LENGTH.size + _LENGTH.unpack_from(data, at)[0]
+            if end - at - _LENGTH.size > MAX_MESSAGE:
+                raise MalformedMessage(
+                    f"a message of {end - at} bytes exceeds the limit of {MAX_MESSAGE}"
+                )
+            if len(data) < end:
+                break
+            messages.append(data[at + _LENGTH.size : end])
+            self._messages_in += 1
+            at = end
+        self._received = data[at:]
+
+    def counts(self) -> dict[str, int]:
+        """Returns cumulative counts of messages, lost messages and wire bytes.
+
+        The bytes include headers, acknowledgements and the handshake, and are unavailable after
+        close.
+        """
+        try:
+            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            whole = info.ljust(_TCP_INFO.size, b"\0")  # older kernels return fewer fields
+            received, segments_out, segments_in, sent = _TCP_INFO.unpack(whole)
+        except OSError:
+            received = segments_out = segments_in = sent = 0
+        return {
+            "messages_sent": self._messages_out,
+            "bytes_sent": sent + _SEGMENT_BYTES * segments_out,
+            "messages_received": self._messages_in,
+            "bytes_received": received + _SEGMENT_BYTES * segments_in,
+            "lost": self._lost,
+        }
+
+
+def _server_name(node_id: str | None) -> str | None:
+    """Returns *node_id* if it is valid as a TLS server name, which an IP address or an empty label
+    is not."""
+    if node_id is None or not all(node_id.split(".")) or node_id.replace(".", "").isdigit():
+        return None
+    return node_id
+
+
+def _close_gently(sock: ssl.SSLSocket) -> None:
+    """Closes the socket after the peer has read the last data.
+
+    Closing a socket with unread input sends a reset, which could overtake the error message.
+    """
+    with suppress(OSError):
+        socket.socket.shutdown(sock, socket.SHUT_WR)
+        deadline = time.monotonic() + _LINGER_SECONDS
+        while (left := deadline - time.monotonic()) > 0:
+            sock.settimeout(left)
+            if not socket.socket.recv(sock, _PIECE):
+                break
+    sock.close()

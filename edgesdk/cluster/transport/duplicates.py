@@ -1,0 +1,94 @@
+"""Detects two machines that use one bundle, such as a node and the clone of its SD card.
+
+A peer that connects with a new incarnation has usually restarted. If the connection of its previous
+incarnation still answers pings, both are running. That connection is then kept on standby, so that
+its machine does not redial and displace the other one again and again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from edgesdk.cluster.transport.connection import PING, PONG, Address, MessageLink
+
+_SECOND = 1_000_000_000
+_PING_NS, _SILENCE_NS = 3 * _SECOND, 20 * _SECOND
+_MAX_STANDBY = 64
+
+
+class Duplicate(NamedTuple):
+    """A second machine at *address* that runs as the member *node_id*."""
+
+    node_id: str
+    number: int
+    address: Address
+
+
+@dataclass(slots=True)
+class _Standby:
+    who: Duplicate
+    incarnation: int
+    heard_ns: int
+    pinged_ns: int = 0
+    answered: bool = False
+
+
+class DuplicateWatch:
+    """Holds the standby connections. Only :meth:`found` may be called outside the event loop."""
+
+    def __init__(self) -> None:
+        self._standby: dict[MessageLink, _Standby] = {}
+        self._own: tuple[Duplicate, int] | None = None
+
+    def found(self, now_ns: int) -> list[Duplicate]:
+        """Returns the duplicates of this node and of its peers that are running."""
+        found = [one.who for one in list(self._standby.values()) if one.answered]
+        own = self._own
+        if own is not None and now_ns - own[1] < _SILENCE_NS:
+            found.append(own[0])
+        return list(dict.fromkeys(found))
+
+    def met_own(self, duplicate: Duplicate, now_ns: int) -> None:
+        """Notes a handshake with another process that has this node's identity."""
+        self._own = duplicate, now_ns
+
+    def hold(self, link: MessageLink, address: Address, now_ns: int) -> None:
+        """Puts *link*, whose node listens at *address*, on standby."""
+        subject, hello = link.connection.subject, link.connection.hello
+        who = Duplicate(subject.node_id, subject.number, address)
+        self._standby[link] = _Standby(who, hello.incarnation, now_ns, pinged_ns=now_ns)
+        link.write(bytes([PING]))
+
+    def holds(self, number: int, incarnation: int) -> bool:
+        """Returns whether that process of member *number* is on standby."""
+        held = self._standby.values()
+        return any((one.who.number, one.incarnation) == (number, incarnation) for one in held)
+
+    def take(self, link: MessageLink, message: bytes, now_ns: int) -> Duplicate | None:
+        """Handles a message on an ignored link. Returns the duplicate that it proves, if any."""
+        one = self._standby.get(link)
+        if one is None:
+            return None
+        if message[0] == PING:
+            link.write(bytes([PONG]))
+        if message[0] != PONG:
+            return None  # a process that has exited may have sent it
+        one.heard_ns, one.answered = now_ns, True
+        return one.who
+
+    def poll(self, now_ns: int) -> list[MessageLink]:
+        """Pings the standby links, and returns those to close."""
+        for link, one in self._standby.items():
+            if now_ns - one.pinged_ns > _PING_NS:
+                one.pinged_ns = now_ns
+                link.write(bytes([PING]))
+        oldest = list(self._standby)[:-_MAX_STANDBY]
+        silent = (k for k, one in self._standby.items() if now_ns - one.heard_ns > _SILENCE_NS)
+        return list({*oldest, *silent})
+
+    def links_of(self, number: int) -> list[MessageLink]:
+        return [link for link, one in self._standby.items() if one.who.number == number]
+
+    def forget(self, link: MessageLink) -> None:
+        self._standby.pop(link, None)

@@ -1,0 +1,319 @@
+"""The cluster transport: all traffic between nodes uses one TCP port with mutual TLS 1.3.
+
+Balancer messages use one persistent connection per peer (``transport_peers``). All frame groups
+for a peer share a second one (``transport_client``), and requests open their own
+(``transport_requests``); ``transport_server`` serves both. ``transport_connection`` defines the
+hello exchange, and ``transport_frames`` the framing.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import platform
+import secrets
+import ssl
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from edgesdk.balance.interface import MAX_CALLS
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.call import CallFailure, GroupCall, Reply
+from edgesdk.cluster.transport.client import Addressee, CallClient
+from edgesdk.cluster.transport.connection import (
+    CALLS,
+    MAX_MESSAGE,
+    MESSAGES,
+    PROTOCOL,
+    Address,
+    Hello,
+    SecureConnection,
+)
+from edgesdk.cluster.transport.dialer import DialFailure
+from edgesdk.cluster.transport.listener import Listener
+from edgesdk.cluster.transport.loop import SocketLoop
+from edgesdk.cluster.transport.peer_state import Peer, TransportLimits
+from edgesdk.cluster.transport.peers import PeerLinks
+from edgesdk.cluster.transport.requests import NodeClient, request
+from edgesdk.cluster.transport.server import (
+    BOTH_ROLES,
+    Caller,
+    CallServer,
+    Handler,
+    IncomingGroup,
+)
+from edgesdk.cluster.transport.tls import TlsContexts
+from edgesdk.errors import ClusterError, MalformedMessage, PeerError
+
+__all__ = [
+    "BOTH_ROLES",
+    "MAX_MESSAGE",
+    "CallFailure",
+    "Caller",
+    "DialFailure",
+    "GroupCall",
+    "Handler",
+    "IncomingGroup",
+    "NodeClient",
+    "Peer",
+    "Reply",
+    "Transport",
+    "TransportLimits",
+    "request",
+]
+
+_log = logging.getLogger(__name__)
+
+
+def _ignore(*_: object) -> None:
+    return None
+
+
+class Transport:
+    """Carries messages, frame groups and requests between this node and its peers.
+
+    *listen* is the address and port (0 selects a free port). *site* and *version* are sent to
+    peers.
+
+    Four callbacks run on one thread with no locks held, and their exceptions are logged:
+
+    * received(peer, data): a message arrived.
+    * joined(peer): a peer is reachable. It is called again, without *left* in between, when the
+      peer returns after a silence or its description changes.
+    * left(peer, reason): the peer said goodbye ("closed"), was "removed", its certificate
+      "expired", its port is closed ("not listening"), it was "silent" for ``limits.silence_ns``, it
+      "restarted", or it was "evicted" as the least recently used.
+    * timer(now_ns, late_ns): called at the time that it last returned (None: only after
+      :meth:`wake`), and whenever this thread stalled for more than 20 ms. *late_ns* is the length
+      of the stall, so that a node does not blame peers for its own delay. It runs before the
+      messages that queued up in the meantime.
+
+    The other callbacks handle calls:
+
+    * arrived(group): a frame group arrived. It is called on the connection's thread, and delays
+      that peer's next groups. The group ends with its ``reply`` or ``fail``, or at its deadline.
+    * known(number, token): called before a group is read, to check that node's token.
+    * handlers: request handlers by verb. ``who``, ``revoke`` and ``revocations`` are built in.
+
+    All methods are thread-safe and may be called from the callbacks. They delegate to
+    :class:`PeerLinks` for peers, and to :class:`CallClient` and :class:`CallServer` for groups.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        listen: Address,
+        *,
+        site: str = "",
+        version: str = "",
+        received: Callable[[Peer, bytes], object] = _ignore,
+        joined: Callable[[Peer], object] = _ignore,
+        left: Callable[[Peer, str], object] = _ignore,
+        timer: Callable[[int, int], int | None] = _ignore,
+        arrived: Callable[[IncomingGroup], object] = _ignore,
+        known: Callable[[int, bytes], bool] | None = None,
+        handlers: Mapping[str, Handler] | None = None,
+        limits: TransportLimits | None = None,
+    ) -> None:
+        self.credentials = credentials
+        self._site, self._version = site, version
+        self._incarnation = secrets.randbits(62)
+        self._left = left
+        self._closed = self._fetching = False
+        contexts = self._contexts = TlsContexts(credentials)
+        self._listener = Listener(
+            listen,
+            contexts,
+            hello=partial(self._hello, 0),
+            accepted=self._accepted,
+            refused=lambda address, error: self._links.refused(address, error),
+        )
+        self.address: Address = self._listener.address
+        """Host and port of the socket."""
+        specific = not ipaddress.ip_address(self.address[0]).is_unspecified
+        self._source = (self.address[0], 0) if specific else None
+        own = {
+            "who": Handler(self._who, BOTH_ROLES),
+            "revoke": Handler(self._revoke, BOTH_ROLES),
+            "revocations": Handler(lambda caller, body: credentials.revocations.der, BOTH_ROLES),
+        }
+        self._server = CallServer({**own, **(handlers or {})}, arrived=arrived, known=known)
+        loop = SocketLoop()
+        self._client = CallClient(
+            loop,
+            connect=self._connect,
+            tell_cancelled=lambda node_id, token: self._links.tell_cancelled(node_id, token),
+        )
+        self._links: PeerLinks = PeerLinks(
+            credentials,
+            self.address,
+            loop=loop,
+            contexts=contexts,
+            hello=partial(self._hello, MESSAGES),
+            source=self._source,
+            limits=limits or TransportLimits(),
+            received=received,
+            joined=joined,
+            left=self._peer_left,
+            timer=timer,
+            cancelled=self._server.cancel,
+            outdated=self._fetch_soon,
+            tick=self._client.expire,
+        )
+        links, client = self._links, self._client
+        self.reach, self.send, self.wake = links.reach, links.send, links.wake
+        self.peers, self.failures = links.peers, links.failures
+        self.redial, self.duplicates = links.redial, links.duplicates.found
+        self.deliver, self.prepare = client.deliver, client.prepare
+        self.connected, self.connections = client.connected, client.connections
+        self.held, self.held_bytes = self._server.held, self._server.held_bytes
+        credentials.revocations.subscribe(self._revoked)
+
+    def start(self) -> None:
+        self._listener.start()
+        self._links.start()
+
+    def serve_renewals(self, renew: Callable[[ssl.SSLSocket], object]) -> None:
+        """Passes connections that ask for a certificate renewal to *renew*."""
+        self._listener.renew = renew
+
+    def test_itself(self) -> None:
+        """Calls this node's own port as a peer would, which takes about 10 ms.
+
+        Raises ClusterError with the cause and the library versions, so that an unreachable node
+        does not merely appear to have no peers.
+        """
+        host = "127.0.0.1" if self._source is None else self.address[0]
+        address = host, self.address[1]
+        try:
+            request(self.credentials, address, "who", timeout=10, expected=self.credentials.node_id)
+        except PeerError as error:
+            import cryptography
+
+            raise ClusterError(
+                f"this node failed its TLS self-test, so no peer can connect: {error} (Python "
+                f"{platform.python_version()}, {ssl.OPENSSL_VERSION}, cryptography "
+                f"{cryptography.__version__})"
+            ) from None
+
+    def close(self) -> None:
+        """Sends a goodbye to every peer, ends all calls as ``closed`` and releases the port.
+
+        No message or peer is reported afterwards. Idempotent.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        self.credentials.revocations.unsubscribe(self._revoked)
+        self._listener.close()
+        self._links.close()
+        self._client.close()
+        self._server.close()
+
+    def meet(self, node_id: str, hosts: Sequence[str], port: int) -> None:
+        """Tries to meet *node_id* at one of these numeric addresses, unless it is a peer.
+
+        With this node's own id, it checks whether another machine uses this node's bundle.
+        """
+        if all(peer.node_id != node_id for peer in self.peers()):
+            for host in hosts:
+                self.reach(host, port)
+
+    def request(self, peer: Addressee, verb: str, body: Any = None, *, timeout: float) -> Any:
+        """Makes a request to *peer* and waits for its answer; see :class:`NodeClient`."""
+        return request(
+            self.credentials, peer.address, verb, body, timeout=timeout, expected=peer.node_id
+        )
+
+    def counters(self) -> Mapping[str, int]:
+        """Returns cumulative counters.
+
+        * messages_sent, messages_received, malformed, peers.
+        * bytes_sent, bytes_received: wire bytes of the message connections, including headers,
+          acknowledgements and handshakes.
+        * lost: messages that a peer did not read.
+        * strangers: handshakes in progress.
+        * limited, crowded, refused_CAUSE: rejected connections.
+        * ``in:...`` and ``out:...``: groups received and sent, by outcome.
+        """
+        found = Counter(self._links.counters())
+        found.update(self._listener.counts)
+        found["strangers"] = self._listener.strangers()
+        found.update({f"in:{name}": n for name, n in self._server.counters().items()})
+        found.update({f"out:{name}": n for name, n in self._client.counters().items()})
+        return found
+
+    def _hello(self, kind: int) -> Hello:
+        number, port = self.credentials.revocations.number, self.address[1]
+        return Hello(
+            PROTOCOL, kind, self._incarnation, number, port, self._site, self._version, MAX_CALLS
+        )
+
+    def _connect(self, to: Addressee, deadline: float) -> SecureConnection:
+        return SecureConnection.connect(
+            self._contexts,
+            to.address,
+            self._hello(CALLS),
+            deadline=deadline,
+            expected=to.node_id,
+            source=self._source,
+        )
+
+    def _accepted(self, connection: SecureConnection) -> None:
+        if connection.hello.kind == CALLS:
+            self._server.serve(connection)
+        else:
+            self._links.add(connection)
+
+    def _peer_left(self, peer: Peer, reason: str) -> None:
+        self._client.forget(peer.node_id)
+        self._left(peer, reason)
+
+    def _revoked(self) -> None:
+        """Closes the connections of revoked nodes, starting with calls, which carry images."""
+        revoked = self.credentials.revocations.revoked
+
+        def is_removed(connection: SecureConnection) -> bool:
+            return revoked(connection.certificate.serial_number)
+
+        self._server.disconnect(is_removed)
+        self._client.disconnect(is_removed)
+        self._links.refresh()
+
+    def _fetch_soon(self, peer: Peer) -> bool:
+        """Fetches the revocation list of a peer that has a newer one, if none is being fetched."""
+        if self._fetching:
+            return False
+        self._fetching = True
+        threading.Thread(target=self._fetch_list, args=(peer,), daemon=True).start()
+        return True
+
+    def _fetch_list(self, peer: Peer) -> None:
+        try:
+            der = self.request(peer, "revocations", timeout=5)
+            self._revoke(Caller(peer.node_id, peer.number, "node", peer.address), der)
+        except (PeerError, MalformedMessage) as error:
+            _log.info("rejected the newer revocation list from %s: %s", peer.node_id, error)
+        finally:
+            self._fetching = False
+
+    def _who(self, caller: Caller, body: Any) -> dict[str, Any]:
+        return {
+            "node": self.credentials.node_id,
+            "number": self.credentials.number,
+            "site": self._site,
+            "version": self._version,
+            "utc": time.time(),
+            "expires": self.credentials.expires.timestamp(),
+            "revocations": self.credentials.revocations.number,
+        }
+
+    def _revoke(self, caller: Caller, body: Any) -> dict[str, Any]:
+        if not isinstance(body, bytes):
+            raise MalformedMessage("expected a revocation list in DER")
+        newer = self.credentials.revocations.offer(body)
+        return {"newer": newer, "revocations": self.credentials.revocations.number}

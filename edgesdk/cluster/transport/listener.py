@@ -1,0 +1,244 @@
+"""Accepts incoming connections and admits only authenticated nodes."""
+
+from __future__ import annotations
+
+import logging
+import select
+import socket
+import ssl
+import threading
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypeVar
+
+from edgesdk.cluster.transport.connection import (
+    HANDSHAKE_SECONDS,
+    RENEWAL,
+    Address,
+    Hello,
+    SecureConnection,
+)
+from edgesdk.cluster.transport.limits import RateLimiter, TokenBucket
+from edgesdk.cluster.transport.tls import TlsContexts, anonymous_server_context
+from edgesdk.errors import ClusterError, PeerError
+
+log = logging.getLogger(__name__)
+
+# With a backlog of 128, a connection flood delays a legitimate node by a second.
+_BACKLOG = 1024
+_STRANGERS, _STRANGERS_A_HOST = 64, 16
+_KNOWN_HOSTS = 1024
+
+_Key = TypeVar("_Key")
+
+
+class Listener:
+    """Accepts connections and runs each handshake on its own thread. Any thread may close it.
+
+    *accepted* is called on that thread for each authenticated node, and may keep the thread.
+    *refused* is called for each failed handshake. *renew*, if set, serves certificate renewals,
+    whose clients count as unauthenticated throughout.
+
+    Unauthenticated clients have 3 s to start a handshake and 3 s to complete it. At most 64 are
+    served at once, and 16 per host. The oldest is evicted when a limit is reached, so idle
+    connections lock nobody out. A host may start 20 handshakes per second, and all hosts together
+    100, not counting each host's first. A host with an authenticated node has its own limit of 100.
+    """
+
+    def __init__(
+        self,
+        listen: Address,
+        contexts: TlsContexts,
+        *,
+        hello: Callable[[], Hello],
+        accepted: Callable[[SecureConnection], object],
+        refused: Callable[[Address, PeerError], object],
+    ) -> None:
+        self._contexts = contexts
+        self._hello, self._accepted, self._refused = hello, accepted, refused
+        self.renew: Callable[[ssl.SSLSocket], object] | None = None
+        self._closed = False
+        self._lock = threading.Lock()
+        self._strangers: OrderedDict[ssl.SSLSocket, str] = OrderedDict()
+        self._known: OrderedDict[str, None] = OrderedDict()
+        now = time.monotonic_ns()
+        self._first = RateLimiter(rate=1, burst=1, total=500, now_ns=now)
+        self._more = RateLimiter(rate=20, burst=20, total=100, now_ns=now)
+        self._members = RateLimiter(rate=100, burst=200, total=1000, now_ns=now)
+        # A persistent client must not fill the log.
+        self._words = TokenBucket(0.1, 20, now)
+        self.counts: Counter[str] = Counter()
+        """Rejected connections: ``limited``, ``crowded``, ``refused_CAUSE``."""
+        family = socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
+        try:
+            self._socket = socket.create_server(listen, family=family, backlog=_BACKLOG)
+        except OSError as error:
+            raise ClusterError(
+                f"cannot listen on TCP {listen[0]}:{listen[1]}: {error.strerror or error}"
+            ) from None
+        self._socket.setblocking(False)
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
+        name = self._socket.getsockname()
+        self.address: Address = (name[0], name[1])
+        self._thread = threading.Thread(target=self._accept, name="cluster-accept", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Accepts no more, frees the port and ends the handshakes under way. Idempotent."""
+        self._closed = True
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)  # or the port stays taken until accept returns
+        self._socket.close()
+        with self._lock:
+            strangers = list(self._strangers)
+        for stranger in strangers:
+            _abort(stranger)
+
+    def strangers(self) -> int:
+        return len(self._strangers)
+
+    def _accept(self) -> None:
+        """Starts a thread for a connection only once it has sent data, as nodes do immediately.
+
+        A flood of silent connections therefore costs only a few descriptors.
+        """
+        poll = self._poll
+        silent: dict[int, _Silent] = {}  # by descriptor, oldest first
+
+        def let_go(descriptor: int) -> _Silent:
+            poll.unregister(descriptor)
+            return silent.pop(descriptor)
+
+        while not self._closed:
+            for descriptor, _ in poll.poll(1000):
+                if descriptor in silent:
+                    speaking = let_go(descriptor)
+                    self._begin(speaking.sock, speaking.address)
+                    continue
+                for new in self._accepted_now():
+                    hosts = {known: one.address[0] for known, one in silent.items()}
+                    oldest = _in_the_way(hosts, new.address[0])
+                    if oldest is not None:
+                        self.counts["crowded"] += 1
+                        let_go(oldest).sock.close()
+                    silent[new.sock.fileno()] = new
+                    poll.register(new.sock, select.POLLIN)
+            now = time.monotonic()
+            for descriptor in [known for known, one in silent.items() if one.until < now]:
+                self.counts["refused_silent"] += 1
+                let_go(descriptor).sock.close()
+        for one in silent.values():
+            one.sock.close()
+
+    def _accepted_now(self) -> Iterator[_Silent]:
+        """Accepts up to 64 pending connections, and closes those over the limits."""
+        for _ in range(_STRANGERS):
+            try:
+                plain, name = self._socket.accept()
+            except BlockingIOError:
+                return
+            except OSError:
+                if not self._closed:
+                    time.sleep(0.05)  # out of descriptors: others may close some
+                return
+            if self._may_begin(name[0]):
+                until = time.monotonic() + HANDSHAKE_SECONDS
+                yield _Silent(plain, (name[0], name[1]), until)
+            else:
+                self.counts["limited"] += 1
+                plain.close()
+
+    def _may_begin(self, host: str) -> bool:
+        now = time.monotonic_ns()
+        if host in self._known:
+            return self._members.take(host, now)
+        return self._first.take(host, now) or self._more.take(host, now)
+
+    def _begin(self, plain: socket.socket, address: Address) -> None:
+        """Starts the handshake on a new thread."""
+        try:
+            renews = plain.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == RENEWAL
+            if renews and self.renew is None:
+                plain.close()
+                return
+            context = self._contexts.server()
+            if renews:
+                plain.recv(1)
+                context = anonymous_server_context(self._contexts.credentials)
+            stranger = context.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
+        except OSError:  # it has gone again
+            plain.close()
+            return
+        with self._lock:
+            oldest = _in_the_way(self._strangers, address[0])
+            if oldest is not None:
+                del self._strangers[oldest]
+                self.counts["crowded"] += 1
+                _abort(oldest)
+            self._strangers[stranger] = address[0]
+        serve = self._renew if renews else self._greet
+        threading.Thread(target=serve, args=(stranger, address), daemon=True).start()
+
+    def _renew(self, stranger: ssl.SSLSocket, address: Address) -> None:
+        assert self.renew is not None
+        try:
+            stranger.settimeout(HANDSHAKE_SECONDS)
+            stranger.do_handshake()
+            self.renew(stranger)
+        except OSError as error:  # also how a client leaves whose certificate is not due
+            log.debug("the renewal connection of %s ended: %s", address[0], error)
+        finally:
+            with self._lock:
+                self._strangers.pop(stranger, None)
+            stranger.close()
+
+    def _greet(self, stranger: ssl.SSLSocket, address: Address) -> None:
+        try:
+            connection = SecureConnection.accept(self._contexts, stranger, address, self._hello())
+        except PeerError as error:
+            self.counts[f"refused_{error.cause.replace(' ', '_')}"] += 1
+            level = logging.INFO if self._words.take(time.monotonic_ns()) else logging.DEBUG
+            log.log(level, "refused: %s", error)
+            self._refused(address, error)
+            return
+        finally:
+            with self._lock:
+                self._strangers.pop(stranger, None)
+        with self._lock:
+            self._known[address[0]] = None
+            self._known.move_to_end(address[0])
+            if len(self._known) > _KNOWN_HOSTS:
+                self._known.popitem(last=False)
+        self._accepted(connection)
+
+
+@dataclass(frozen=True, slots=True)
+class _Silent:
+    """A connection that has sent nothing yet, and its deadline (time.monotonic())."""
+
+    sock: socket.socket
+    address: Address
+    until: float
+
+
+def _in_the_way(hosts: Mapping[_Key, str], host: str) -> _Key | None:
+    """Returns the oldest client to evict before another from *host* is served, if any.
+
+    *hosts* lists the hosts of the current unauthenticated clients, oldest first.
+    """
+    same = [key for key, one in hosts.items() if one == host]
+    if len(same) >= _STRANGERS_A_HOST:
+        return same[0]
+    return next(iter(hosts)) if len(hosts) >= _STRANGERS else None
+
+
+def _abort(sock: ssl.SSLSocket) -> None:
+    """Ends it under the thread that shakes hands over it, which closes it."""
+    with suppress(OSError):
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)

@@ -1,0 +1,63 @@
+"""What the transport knows of each peer, and its timeouts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from edgesdk.cluster.transport.connection import Address, MessageLink
+
+_SECOND = 1_000_000_000
+_UNHEARD_NS = 200_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """An authenticated node. *incarnation* changes whenever its process restarts."""
+
+    number: int
+    node_id: str
+    site: str
+    address: Address
+    version: str
+    expires: datetime
+    incarnation: int = 0
+    serial: int = 0
+    """The serial number of its certificate."""
+    calls: int = 1
+    """How many frame groups it accepts on one connection at a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class TransportLimits:
+    """Limits and timeouts for peer connections. Times are in nanoseconds.
+
+    A peer is pinged after *keepalive_ns* of silence and considered gone after *silence_ns*. Both
+    are twelve times as long if no message was exchanged with the peer for *idle_ns*.
+    """
+
+    max_peers: int = 256
+    keepalive_ns: int = 5 * _SECOND
+    silence_ns: int = 12 * _SECOND
+    idle_ns: int = 30 * _SECOND
+
+
+@dataclass(eq=False, slots=True)
+class PeerState:
+    """A peer and its links, newest last. Only the event loop modifies it."""
+
+    peer: Peer
+    links: list[MessageLink]
+    heard_ns: int
+    used_ns: int
+    revocations: int
+    list_ns: int = 0  # earliest time to request its revocation list again
+    pinged_ns: int = 0
+    broken_ns: int = 0  # when its last link broke
+    until_ns: int = 0  # reconnect deadline, after which it is considered gone
+    dial_ns: int = 0
+
+    def is_unheard(self, now: int) -> bool:
+        """Returns whether the peer has been silent since the last message sent to it."""
+        sent = bool(self.links) and self.links[-1].sent_ns > self.heard_ns
+        return sent and now - self.heard_ns > _UNHEARD_NS

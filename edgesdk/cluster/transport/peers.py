@@ -1,0 +1,533 @@
+"""Maintains a persistent connection to each peer: dialing, messaging and failure detection.
+
+A message is a two-byte length followed by a body whose first byte is its kind. Kinds 0x01 to 0x7f
+belong to the balancer, and the others to the transport. Unknown kinds are ignored.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import selectors
+import struct
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import datetime, timezone
+from functools import partial
+from typing import Any
+
+from edgesdk.cluster.discovery import pack_address, unpack_address
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.connection import (
+    BYE,
+    CANCEL,
+    DUPLICATE,
+    HANDSHAKE_SECONDS,
+    MAX_MESSAGE,
+    PING,
+    PONG,
+    REVOCATIONS,
+    Address,
+    Hello,
+    MessageLink,
+    SecureConnection,
+)
+from edgesdk.cluster.transport.dialer import Dialer, DialFailure, look_up
+from edgesdk.cluster.transport.duplicates import Duplicate, DuplicateWatch
+from edgesdk.cluster.transport.loop import SocketLoop
+from edgesdk.cluster.transport.peer_state import Peer, PeerState, TransportLimits
+from edgesdk.cluster.transport.tls import TlsContexts
+from edgesdk.errors import MalformedMessage, PeerError
+
+_log = logging.getLogger(__name__)
+
+_NUMBER = struct.Struct("!Q")
+
+_MS = 1_000_000
+_SECOND = 1_000 * _MS
+_LATE_NS = 20 * _MS
+_TICK_NS, _BUSY_TICK_NS = 250 * _MS, 20 * _MS
+# A peer whose connection broke is considered gone unless it reconnects within _BROKEN_NS. If its
+# port still accepts connections, it is busy or connections are being reset, so it gets the
+# handshake timeout.
+_BROKEN_NS, _REDIAL_NS = 300 * _MS, 10 * _MS
+_LISTENING_NS = int(HANDSHAKE_SECONDS * _SECOND)
+# TCP backs off exponentially between retransmissions, so a second connection recovers sooner.
+_BESIDE_NS = 250 * _MS
+_SPARE_NS = 1 * _SECOND
+_EXPIRY_NS = 30 * _SECOND
+_LIST_NS = 5 * _SECOND
+_IDLE_PATIENCE = 12
+_WORTH_REDIALLING = {"silent", "not listening", "restarted"}
+
+
+class PeerLinks:
+    """Maintains a connection to each peer on one thread, which also runs the callbacks.
+
+    In addition to the callbacks of :class:`edgesdk.cluster.transport.endpoint.Transport`:
+
+    cancelled(number, token): the peer no longer waits for the group sent with that token.
+    outdated(peer): the peer has a newer revocation list. Returns whether a fetch was started.
+    tick(now_ns): called at least four times per second.
+    loop: run by this object's thread, and closed with it.
+    hello: builds the hello for outgoing connections.
+    source: the local address to dial from, or None for any.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        address: Address,
+        *,
+        loop: SocketLoop,
+        contexts: TlsContexts,
+        hello: Callable[[], Hello],
+        source: Address | None,
+        limits: TransportLimits,
+        received: Callable[[Peer, bytes], object],
+        joined: Callable[[Peer], object],
+        left: Callable[[Peer, str], object],
+        timer: Callable[[int, int], int | None],
+        cancelled: Callable[[int, bytes], object],
+        outdated: Callable[[Peer], bool],
+        tick: Callable[[int], object],
+    ) -> None:
+        self._credentials, self._limits = credentials, limits
+        self._received, self._joined, self._left, self._timer = received, joined, left, timer
+        self._cancelled, self._outdated = cancelled, outdated
+        self._incarnation = hello().incarnation
+        self._loop, self._post, self._on_tick = loop, loop.post, tick
+        self._woken = True
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="cluster", daemon=True)
+        # Only the event loop modifies these. Other threads read single entries.
+        self._peers: dict[int, PeerState] = {}
+        self._links: dict[MessageLink, PeerState | None] = {}  # None: the link is ignored
+        self._dialer = Dialer(
+            contexts,
+            hello,
+            own=address,
+            source=source,
+            post=self._post,
+            opened=self._listens,
+            connected=self._attach,
+            failed=self._unreached,
+        )
+        self.duplicates = DuplicateWatch()
+        self._totals: Counter[str] = Counter()
+        self._next_ns = self._expiry_ns = time.monotonic_ns()
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Sends a goodbye to every peer. No callback runs afterwards. Idempotent."""
+        if not self._ended.is_set():
+            self._ended.set()
+            self._loop.knock()
+            if not self._thread.is_alive():
+                self._say_goodbye()
+            elif threading.current_thread() is not self._thread:
+                self._thread.join(5)
+
+    def add(self, connection: SecureConnection) -> None:
+        if self._ended.is_set():
+            connection.close()
+        else:
+            host, port = connection.address[0], connection.hello.port
+            self._post(self._attach, connection, (host, port))
+
+    def refused(self, address: Address, error: PeerError) -> None:
+        self._post(partial(self._dialer.note, address, error, dialled=False))
+
+    def refresh(self) -> None:
+        """Disconnects revoked peers and announces the newer revocation list to the others."""
+        self._post(self._refresh)
+
+    def redial(self) -> None:
+        """Opens a new connection to every peer, so that it sees this node's new certificate."""
+        for peer in self.peers():
+            self._post(self._dialer.dial, peer.address)
+
+    def counters(self) -> Mapping[str, int]:
+        """Returns cumulative message and byte counts, and the number of peers."""
+        found = Counter(self._totals)
+        for link in list(self._links):
+            found.update(link.counts())
+        found["peers"] = len(self._peers)
+        return found
+
+    def reach(self, host: str, port: int, *, forever: bool = False) -> None:
+        """Keeps dialing this address: indefinitely for a seed, or for 15 minutes for a hint.
+
+        Host names are resolved on a separate thread. A seed's name is resolved again every 30 s
+        because its address may change.
+        """
+        try:
+            address = (str(ipaddress.ip_address(host)), port)
+        except ValueError:
+            ended = self._ended if forever else None
+            looking = partial(look_up, host, port, partial(self._post, self._want), ended)
+            threading.Thread(target=looking, daemon=True).start()
+        else:
+            self._post(self._want, address, forever)
+
+    def send(self, number: int, data: bytes) -> bool:
+        """Sends *data* to a peer without blocking. Returns False if the peer is unreachable.
+
+        True does not guarantee delivery: messages are lost if the peer stops reading. Raises
+        ValueError if *data* is longer than ``MAX_MESSAGE`` bytes.
+        """
+        if len(data) > MAX_MESSAGE:
+            raise ValueError(f"a message of {len(data)} bytes exceeds the limit of {MAX_MESSAGE}")
+        state = self._peers.get(number)
+        if state is None:
+            return False
+        state.used_ns = time.monotonic_ns()
+        return self._write(state, data)
+
+    def wake(self) -> None:
+        self._woken = True
+        self._loop.knock()
+
+    def peers(self) -> list[Peer]:
+        return [state.peer for state in list(self._peers.values())]
+
+    def failures(self) -> list[DialFailure]:
+        """Returns the 256 most recent addresses whose last connection failed, with the cause."""
+        return self._dialer.failures()
+
+    def tell_cancelled(self, node_id: str, token: bytes) -> bool:
+        """Notifies a peer that the call with *token* is cancelled. False if it is unreachable."""
+        found = (s for s in list(self._peers.values()) if s.peer.node_id == node_id)
+        return any(self._write(state, bytes([CANCEL]) + token) for state in found)
+
+    def _write(self, state: PeerState, data: bytes) -> bool:
+        try:
+            link = state.links[-1]
+        except IndexError:
+            return False
+        if not link.write(data):
+            self._post(self._watch, link)
+        return True
+
+    def _run(self) -> None:
+        timer_ns: int | None = None
+        while not self._ended.is_set():
+            due = self._next_ns if timer_ns is None else min(self._next_ns, timer_ns)
+            wait_ns = 0 if self._woken else max(0, due - time.monotonic_ns())
+            ready = self._loop.wait(wait_ns / _SECOND)
+            if self._ended.is_set():
+                break
+            now = time.monotonic_ns()
+            late = now - due
+            if late <= _LATE_NS:  # normal jitter: the selector has millisecond resolution
+                late = 0
+            else:
+                self._excuse(late)
+            if now >= self._next_ns:
+                # Reuse the same clock reading. If this thread stalls from here on, the next
+                # iteration sees the delay and extends the peers' timeouts before checking them.
+                self._do(self._tick, now)
+            if self._woken or late or (timer_ns is not None and now >= timer_ns):
+                self._woken = False
+                timer_ns = self._do(self._timer, now, late)
+            for key, mask in ready:
+                self._do(key.data, mask)
+            for call in self._loop.posted():
+                self._do(call)
+        self._say_goodbye()
+
+    def _do(self, call: Callable[..., Any], *arguments: Any) -> Any:
+        """Calls a listener or a loop step, so that an error caused by one peer affects no others.
+
+        A timer that failed is retried after one second.
+        """
+        try:
+            return call(*arguments)
+        except Exception:
+            _log.exception("unexpected error in the cluster transport (a bug in edgesdk)")
+            return time.monotonic_ns() + _SECOND
+
+    def _excuse(self, late_ns: int) -> None:
+        """Extends all peers' timeouts by the duration of this node's own stall."""
+        for state in self._peers.values():
+            state.heard_ns += late_ns
+            state.used_ns += late_ns
+            state.until_ns += late_ns
+
+    def _say_goodbye(self) -> None:
+        for link in list(self._links):
+            link.write(bytes([BYE]))
+            self._close(link)
+        self._peers.clear()
+        self._loop.close()
+
+    def _want(self, address: Address, forever: bool = False) -> None:
+        if forever or not (self._dialer.is_busy(address) or address in self._met()):
+            now = time.monotonic_ns()
+            self._dialer.schedule.want(address, now, forever=forever)
+            self._next_ns = min(self._next_ns, now)
+
+    def _met(self) -> set[Address]:
+        return {state.peer.address for state in self._peers.values()}
+
+    def _listens(self, address: Address) -> None:
+        """Extends the reconnect deadline of a peer whose port still accepts connections."""
+        for state in self._peers.values():
+            if state.peer.address == address and not state.links:
+                state.until_ns = max(state.until_ns, state.broken_ns + _LISTENING_NS)
+
+    def _unreached(self, address: Address, error: PeerError) -> bool:
+        """Records a failed attempt to dial *address*, and returns whether it was the first."""
+        is_first, now = self._dialer.note(address, error, dialled=True), time.monotonic_ns()
+        for state in list(self._peers.values()):
+            if state.peer.address == address and not state.links:
+                if error.cause in ("not listening", "removed", "expired"):
+                    self._leave(state, error.cause)
+                else:
+                    state.dial_ns = now + max(_REDIAL_NS, (now - state.broken_ns) // 4)
+                    self._next_ns = min(self._next_ns, state.dial_ns)
+        return is_first
+
+    def _attach(self, connection: SecureConnection, address: Address) -> None:
+        now = time.monotonic_ns()
+        subject, hello = connection.subject, connection.hello
+        link = MessageLink(connection, now)
+        if subject.number == self._credentials.number:
+            self._met_itself(link, address)
+            return
+        if subject.role != "node" or self._credentials.revocations.revoked(
+            connection.certificate.serial_number
+        ):
+            link.write(bytes([BYE]))
+            link.close()
+            return
+        peer = Peer(
+            number=subject.number,
+            node_id=subject.node_id,
+            site=hello.site,
+            address=address,
+            version=hello.version,
+            expires=connection.certificate.not_valid_after_utc,
+            incarnation=hello.incarnation,
+            serial=connection.certificate.serial_number,
+            calls=hello.calls,
+        )
+        self._loop.add(link.sock, partial(self._ready, link))
+        self._dialer.reached(address, now)
+        state = self._peers.get(peer.number)
+        if state is not None and state.peer.incarnation != peer.incarnation:
+            if self.duplicates.holds(peer.number, peer.incarnation):
+                self._links[link] = None
+                self.duplicates.hold(link, address, now)
+                return
+            # Ignore anything that still arrives from the peer's previous process.
+            for old in state.links:
+                self._links[old] = None
+                if state.peer.address != address:
+                    self.duplicates.hold(old, state.peer.address, now)
+            state.links.clear()
+            self._leave(state, "restarted")
+            state = None
+        is_news = state is None
+        if state is None:
+            self._make_room()
+            state = self._peers[peer.number] = PeerState(peer, [], now, now, hello.revocations)
+        elif state.links:
+            peer = replace(peer, address=state.peer.address)
+        # Announce a peer that is back after a silence, so that it gets offers immediately.
+        is_news = is_news or peer != state.peer or state.is_unheard(now)
+        state.peer = peer
+        state.heard_ns = now
+        state.revocations = max(state.revocations, hello.revocations)
+        self._links[link] = state
+        state.links.append(link)
+        if is_news:
+            self._do(self._joined, peer)
+        self._next_ns = min(self._next_ns, now + _BUSY_TICK_NS)
+        self._ready(link)  # messages may have arrived together with the hello
+
+    def _met_itself(self, link: MessageLink, address: Address) -> None:
+        link.close()
+        if link.connection.hello.incarnation == self._incarnation:
+            self._dialer.own.add(address)
+            self._dialer.schedule.forget(address)
+            return
+        told = f"{address[0]}:{address[1]} uses this node's bundle: each node needs its own"
+        own, now = self._credentials, time.monotonic_ns()
+        self.duplicates.met_own(Duplicate(own.node_id, own.number, address), now)
+        self._dialer.schedule.want(address, now)  # to notice when it is gone
+        if self._unreached(address, PeerError(told, cause="identity")):
+            _log.warning("%s", told)
+
+    def _take_ignored(self, link: MessageLink, message: bytes) -> None:
+        """Tells two machines with one identity about each other; each verifies it by dialing."""
+        found = self.duplicates.take(link, message, time.monotonic_ns())
+        if found is not None and (state := self._peers.get(found.number)) is not None:
+            link.write(bytes([DUPLICATE]) + pack_address(state.peer.address))
+            self._write(state, bytes([DUPLICATE]) + pack_address(found.address))
+
+    def _make_room(self) -> None:
+        while len(self._peers) >= self._limits.max_peers:
+            oldest = min(self._peers.values(), key=lambda state: state.used_ns)
+            self._leave(oldest, "evicted", bye=True)
+
+    def _watch(self, link: MessageLink) -> None:
+        """Calls :meth:`_ready` once *link* is writable again."""
+        if link in self._links:
+            self._loop.watch_writes(link.sock, True)
+
+    def _ready(self, link: MessageLink, mask: int = selectors.EVENT_READ) -> None:
+        if link not in self._links:
+            return
+        if mask & selectors.EVENT_WRITE and link.flush():
+            self._loop.watch_writes(link.sock, False)
+        try:
+            messages, ended = link.read()
+        except MalformedMessage as error:
+            self._totals["malformed"] += 1
+            _log.info("%s: %s", link.connection.subject.node_id, error)
+            messages, ended = [], True
+        state = self._links[link]
+        if messages and state is not None:
+            state.heard_ns = time.monotonic_ns()
+        for message in messages:
+            # A callback or a goodbye may have closed the link in the meantime.
+            state = self._links.get(link)
+            if state is not None and message:
+                self._take(state, message)
+            elif message:
+                self._take_ignored(link, message)
+        if ended:
+            self._broken(link)
+
+    def _take(self, state: PeerState, message: bytes) -> None:
+        kind = message[0]
+        if kind < PING:
+            state.used_ns = state.heard_ns
+            self._do(self._received, state.peer, message)
+        elif kind == PING:
+            self._write(state, bytes([PONG]))
+        elif kind == BYE:
+            self._leave(state, "closed")
+        elif kind == CANCEL:
+            self._cancelled(state.peer.number, message[1:])
+        elif kind == DUPLICATE and (address := unpack_address(message[1:])) is not None:
+            self._want(address)
+        elif kind == REVOCATIONS and len(message) >= 1 + _NUMBER.size:
+            state.revocations, state.list_ns = _NUMBER.unpack_from(message, 1)[0], 0
+            self._look_at_lists()
+
+    def _broken(self, link: MessageLink) -> None:
+        """Handles a connection that ended without a goodbye.
+
+        The cause may be a forged reset, a network change or the peer's exit. Redialing shows which.
+        """
+        state = self._links.get(link)
+        self._close(link)
+        if state is None or link not in state.links:
+            return
+        state.links.remove(link)
+        if not state.links:
+            now = time.monotonic_ns()
+            state.broken_ns = now
+            state.until_ns, state.dial_ns = now + _BROKEN_NS, now + _REDIAL_NS
+            self._next_ns = min(self._next_ns, state.dial_ns)
+            self._dialer.dial(state.peer.address)
+
+    def _close(self, link: MessageLink) -> None:
+        self.duplicates.forget(link)
+        if link in self._links:
+            del self._links[link]
+            self._loop.remove(link.sock)
+            self._totals.update(link.counts())
+        link.close()
+
+    def _leave(self, state: PeerState, reason: str, *, bye: bool = False) -> None:
+        if self._peers.get(state.peer.number) is not state:
+            return
+        del self._peers[state.peer.number]
+        for link in state.links:
+            if bye:
+                link.write(bytes([BYE]))
+            self._close(link)
+        state.links.clear()
+        if reason != "restarted":  # a duplicate on standby redials, and takes the peer's place
+            for link in self.duplicates.links_of(state.peer.number):
+                self._close(link)
+        if reason in _WORTH_REDIALLING:
+            self._dialer.schedule.want(state.peer.address, time.monotonic_ns())
+        self._do(self._left, state.peer, reason)
+
+    def _refresh(self) -> None:
+        """Disconnects newly revoked peers and announces the revocation list to the others."""
+        news = bytes([REVOCATIONS]) + _NUMBER.pack(self._credentials.revocations.number)
+        for state in list(self._peers.values()):
+            serials = [link.connection.certificate.serial_number for link in state.links]
+            if any(map(self._credentials.revocations.revoked, serials)):
+                self._leave(state, "removed")
+            else:
+                self._write(state, news)
+
+    def _look_at_lists(self) -> None:
+        """Reports a peer that has a newer revocation list."""
+        now = time.monotonic_ns()
+        for state in self._peers.values():
+            newer = state.revocations > self._credentials.revocations.number
+            if newer and now >= state.list_ns and self._outdated(state.peer):
+                state.list_ns = now + _LIST_NS  # the fetch may fail, or the claim may be false
+                return
+
+    def _tick(self, now: int) -> None:
+        busy = False
+        for state in list(self._peers.values()):
+            busy = self._look_at(state, now) or busy
+        for link in self.duplicates.poll(now):
+            self._close(link)
+        self._on_tick(now)
+        self._dialer.dial_due(now, self._met())
+        self._look_at_lists()
+        if now >= self._expiry_ns:
+            self._expiry_ns = now + _EXPIRY_NS
+            moment = datetime.now(timezone.utc)
+            for state in [s for s in self._peers.values() if s.peer.expires < moment]:
+                self._leave(state, "expired")
+        following = now + (_BUSY_TICK_NS if busy else _TICK_NS)
+        dial_ns = self._dialer.schedule.next_ns()
+        self._next_ns = following if dial_ns is None else min(following, max(dial_ns, now + _MS))
+
+    def _look_at(self, state: PeerState, now: int) -> bool:
+        """Checks whether a peer is alive, and returns whether to check again soon."""
+        if not state.links:
+            if now >= state.until_ns:
+                self._leave(state, "silent")
+            elif now >= state.dial_ns:
+                state.dial_ns = now + _BESIDE_NS
+                self._dialer.dial(state.peer.address)
+            return True
+        limits = self._limits
+        patience = _IDLE_PATIENCE if now - state.used_ns > limits.idle_ns else 1
+        quiet_ns = now - state.heard_ns
+        keepalive_ns = limits.keepalive_ns * patience
+        if quiet_ns > limits.silence_ns * patience:
+            self._leave(state, "silent")
+            return False
+        if quiet_ns > keepalive_ns and now - state.pinged_ns > keepalive_ns // 4:
+            state.pinged_ns = now
+            self._write(state, bytes([PING]))
+        if state.is_unheard(now) and now >= state.dial_ns and state.links[-1].retransmits() >= 2:
+            state.dial_ns = now + _BESIDE_NS
+            self._dialer.dial(state.peer.address)
+        if (
+            len(state.links) > 1
+            and now - state.links[-1].opened_ns > _SPARE_NS
+            and self._credentials.number > state.peer.number
+        ):
+            spare, state.links[:] = state.links[:-1], state.links[-1:]
+            for old in spare:
+                self._close(old)
+        return False

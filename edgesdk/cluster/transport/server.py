@@ -1,0 +1,365 @@
+"""The server side of the transport: handles frame groups and requests from other nodes."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from edgesdk.balance.interface import fits_buffer
+from edgesdk.cluster.pki.credentials import Role
+from edgesdk.cluster.transport.connection import Address, SecureConnection
+from edgesdk.cluster.transport.framing import NO_TOKEN, AnswerHeader, pack_frame, read_call
+from edgesdk.cluster.transport.group_format import MAX_REPLY_BYTES, GroupHeader, split
+from edgesdk.cluster.transport.stream import ServedStream
+from edgesdk.errors import EdgeError, MalformedMessage
+
+log = logging.getLogger(__name__)
+
+MAX_REQUEST_BYTES = 1 << 20
+_CALL_CONNECTIONS_A_MEMBER, _CALL_CONNECTIONS = 8, 512
+# More than the balancer reserves, because the size in an offer is an estimate.
+_HELD_BYTES = 32 << 20
+_UNREAD_BYTES = 24 << 20  # of answers; a caller that leaves more unread is disconnected
+_NEVER_NS = 1 << 62
+_LONGEST_NS = 60_000_000_000
+_IDLE_SECONDS = 120.0  # twice the clients' idle timeout
+_HEADER_SECONDS = 3.0
+_ANSWER_SECONDS = 10.0
+# The number of early cancellations to keep: a cancel message can overtake a large group.
+_REMEMBERED = 256
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The calling node, as identified by its certificate."""
+
+    node_id: str
+    number: int
+    role: Role
+    address: Address
+
+
+BOTH_ROLES: frozenset[Role] = frozenset({"node", "operator"})
+
+
+@dataclass(frozen=True, slots=True)
+class Handler:
+    """The handler of a verb, and the roles that may call it.
+
+    *answer* receives the caller and the request body. The body and the return value are
+    msgpack-compatible. It runs on a connection's thread and may be called concurrently. An
+    EdgeError that it raises is returned to the caller.
+    """
+
+    answer: Callable[[Caller, Any], Any]
+    roles: frozenset[Role] = frozenset({"operator"})
+    most_bytes: int = MAX_REQUEST_BYTES
+
+
+class IncomingGroup:
+    """A frame group from a peer. It ends with :meth:`reply`, :meth:`fail` or its deadline.
+
+    *origin* is the sender's number. *parts* are read-only views of the encoded images. They stay
+    valid while referenced, and this object drops its references when the group ends. *deadline_ns*
+    is on this node's ``time.monotonic_ns()`` clock. *ended* is called once with the group and its
+    answer, on the thread that ends it. Thread-safe.
+    """
+
+    def __init__(
+        self,
+        origin: int,
+        token: bytes,
+        header: GroupHeader,
+        left_us: int,
+        ended: Callable[[IncomingGroup, AnswerHeader, bytes], object],
+    ) -> None:
+        self.origin, self.token = origin, token
+        self.header, self.payload_bytes = header, sum(header.sizes)
+        self.arrived_ns = time.monotonic_ns()
+        self.deadline_ns = self.arrived_ns + min(left_us * 1000, _LONGEST_NS)
+        self.parts: Sequence[memoryview] = ()
+        self.cancelled = False
+        """Whether the sender has stopped waiting, because it cancelled or the deadline passed."""
+        self._ended, self._is_over = ended, False
+        self._lock = threading.Lock()
+
+    @property
+    def time_left_ns(self) -> int:
+        return self.deadline_ns - time.monotonic_ns()
+
+    def reply(self, body: bytes, provenance: bytes = b"") -> bool:
+        """Responds with up to 8 MiB of packed values. Returns False if the group has ended.
+
+        *provenance* (up to 4 KiB) describes what produced the values, for the origin's records.
+        """
+        if len(body) > MAX_REPLY_BYTES or len(provenance) > 4 << 10:
+            return self.fail("failed", f"a response of {len(body)} bytes is too large")
+        return self._end(AnswerHeader(provenance=provenance), body)
+
+    def fail(self, reason: str, message: str = "") -> bool:
+        """Rejects the call with a reason such as ``token`` or ``busy``; False if it has ended."""
+        return self._end(AnswerHeader(reason, message[:1000]))
+
+    def cancel(self, reason: str = "cancelled") -> None:
+        self._end(AnswerHeader(reason), cancelled=True)
+
+    def take(self, payload: memoryview) -> bool:
+        """Stores the images, which lie back to back in *payload*. False if the group has ended."""
+        parts = split(payload, self.header.sizes)
+        with self._lock:
+            if not self._is_over:
+                # The transfer belongs to the link's time, not to this node's processing time.
+                self.parts, self.arrived_ns = parts, time.monotonic_ns()
+            return not self._is_over
+
+    def _end(self, header: AnswerHeader, body: bytes = b"", *, cancelled: bool = False) -> bool:
+        with self._lock:
+            if self._is_over:
+                return False
+            self._is_over, self.cancelled, self.parts = True, cancelled, ()
+        self._ended(self, header, body)
+        return True
+
+
+class _Session:
+    """One caller's connection, and its groups that have not ended."""
+
+    def __init__(self, connection: SecureConnection) -> None:
+        self.connection = connection
+        self.groups: set[IncomingGroup] = set()
+        self.expiry_ns = _NEVER_NS  # no later than the earliest deadline of those groups
+        self.stream = ServedStream(connection, self._expire)
+
+    def answer(self, held_ns: int, token: bytes, header: AnswerHeader, body: bytes = b"") -> None:
+        if self.stream.unsent_bytes > _UNREAD_BYTES:
+            self.connection.abort()
+        self.stream.write(pack_frame(held_ns, token, header, [body]))
+
+    def _expire(self) -> float:
+        now_ns = time.monotonic_ns()
+        if now_ns >= self.expiry_ns:
+            self.expiry_ns = _NEVER_NS
+            for group in list(self.groups):
+                if group.deadline_ns <= now_ns:
+                    group.cancel("deadline")
+                else:
+                    self.expiry_ns = min(self.expiry_ns, group.deadline_ns)
+        return self.expiry_ns / 1e9
+
+
+class CallServer:
+    """Handles incoming calls with one thread per connection. Thread-safe.
+
+    The thread reads the next call as soon as a group has arrived. The group's answer is written by
+    the thread that ends it, so answers may overtake each other.
+
+    arrived: called on the connection's thread for each frame group, possibly concurrently.
+    known: called first, to check that the origin was given the token.
+
+    Groups may occupy 32 MiB in total; see :func:`edgesdk.balance.interface.fits_buffer`.
+    """
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        *,
+        arrived: Callable[[IncomingGroup], object],
+        known: Callable[[int, bytes], bool] | None = None,
+    ) -> None:
+        self._handlers, self._arrived, self._known = dict(handlers), arrived, known
+        self._lock = threading.Lock()
+        self._connections: set[SecureConnection] = set()
+        self._held: dict[tuple[int, bytes], IncomingGroup] = {}
+        self._held_bytes: Counter[int] = Counter()  # by origin
+        self._unwanted: deque[tuple[int, bytes]] = deque(maxlen=_REMEMBERED)
+        self._counts: Counter[str] = Counter()
+        self._closed = False
+
+    def serve(self, connection: SecureConnection) -> None:
+        """Handles calls on *connection* until it ends, then closes it."""
+        try:
+            session = _Session(connection)
+        except OSError:  # out of descriptors
+            connection.close()
+            return
+        try:
+            if self._register(connection):
+                while self._serve_one(session):
+                    pass
+        except MalformedMessage as error:
+            self._count("malformed")
+            log.info("%s sent a malformed call: %s", connection.subject.node_id, error)
+            session.answer(0, NO_TOKEN, AnswerHeader("malformed", str(error)[:1000]))
+            session.stream.close_gently()
+        except OSError:
+            pass  # the caller disconnected or timed out
+        finally:
+            with self._lock:
+                self._connections.discard(connection)
+            session.stream.close()
+            for group in list(session.groups):
+                group.cancel()
+
+    def cancel(self, number: int, token: bytes) -> None:
+        """Cancels the group that node *number* has sent, or is about to send, with *token*."""
+        with self._lock:
+            group = self._held.get((number, token))
+            if group is None:
+                self._unwanted.append((number, token))
+        if group is not None:
+            group.cancel()
+
+    def disconnect(self, condition: Callable[[SecureConnection], bool]) -> None:
+        with self._lock:
+            found = [connection for connection in self._connections if condition(connection)]
+        for connection in found:
+            connection.abort()
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed = True
+        self.disconnect(lambda connection: True)
+
+    def counters(self) -> Mapping[str, int]:
+        with self._lock:
+            return dict(self._counts)
+
+    def held(self) -> tuple[int, int]:
+        """Returns the number of groups that have not ended, and their bytes."""
+        with self._lock:
+            return len(self._held), self._held_bytes.total()
+
+    def held_bytes(self, origin: int) -> tuple[int, int]:
+        """Returns the bytes of the groups that have not ended: those of node *origin*, and all."""
+        with self._lock:
+            return self._held_bytes[origin], self._held_bytes.total()
+
+    def _count(self, how: str) -> None:
+        with self._lock:
+            self._counts[how] += 1
+
+    def _register(self, connection: SecureConnection) -> bool:
+        """Adds *connection*, at a limit in place of the least recently used. False if closed."""
+        with self._lock:
+            if self._closed:
+                return False
+            own = [c for c in self._connections if c.subject.number == connection.subject.number]
+            full = len(self._connections) >= _CALL_CONNECTIONS
+            if len(own) >= _CALL_CONNECTIONS_A_MEMBER or full:
+                self._counts["excess"] += 1
+                oldest = min(own or self._connections, key=lambda other: other.used)
+                self._connections.remove(oldest)
+                oldest.abort()
+            self._connections.add(connection)
+        return True
+
+    def _serve_one(self, session: _Session) -> bool:
+        found = read_call(
+            session.stream, idle_seconds=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS
+        )
+        if found is None:
+            return False
+        left_us, token, call, payload_size = found
+        if call.group is None:
+            self._serve_request(session, call.verb, payload_size)
+            return True
+        origin = session.connection.subject.number
+        group = IncomingGroup(origin, token, call.group, left_us, partial(self._ended, session))
+        if not payload_size or group.payload_bytes != payload_size:
+            raise MalformedMessage(
+                f"a group of {payload_size} bytes whose images add up to {group.payload_bytes}"
+            )
+        # A late payload is read to its end, because other groups follow it on the connection.
+        deadline = group.deadline_ns / 1e9 + _HEADER_SECONDS
+        if reason := self._admit(session, group):
+            self._count(f"refused:{reason}")
+            session.answer(0, token, AnswerHeader(reason))
+            session.stream.discard(payload_size, deadline)
+            return True
+        # Untouched pages use no memory, so a header alone cannot make this node allocate.
+        payload = np.empty(payload_size, np.uint8).data
+        session.stream.read_into(payload, deadline)
+        try:
+            if group.take(payload.toreadonly()):
+                self._arrived(group)
+        except Exception:
+            log.exception("failed to process a group from %s", session.connection.subject.node_id)
+            group.fail("failed", "the peer failed to process the group")
+        return True
+
+    def _admit(self, session: _Session, group: IncomingGroup) -> str:
+        """Admits the group, or returns the reason for refusing it."""
+        if self._known is not None and not self._known(group.origin, group.token):
+            return "token"
+        key, size = (group.origin, group.token), group.payload_bytes
+        with self._lock:
+            if self._closed:
+                return "closed"
+            if key in self._held:
+                return "token"
+            if key in self._unwanted:
+                return "cancelled"
+            own, total = self._held_bytes[group.origin], self._held_bytes.total()
+            if not fits_buffer(size, own, total, _HELD_BYTES):
+                return "busy"
+            self._held[key] = group
+            self._held_bytes[group.origin] += size
+            session.groups.add(group)
+        session.expiry_ns = min(session.expiry_ns, group.deadline_ns)
+        return ""
+
+    def _ended(
+        self, session: _Session, group: IncomingGroup, header: AnswerHeader, body: bytes
+    ) -> None:
+        ending = f"refused:{header.reason}" if header.reason else "answered"
+        with self._lock:
+            session.groups.remove(group)
+            del self._held[group.origin, group.token]
+            self._held_bytes[group.origin] -= group.payload_bytes
+            if not self._held_bytes[group.origin]:
+                del self._held_bytes[group.origin]
+            self._counts[header.reason if group.cancelled else ending] += 1
+        session.answer(time.monotonic_ns() - group.arrived_ns, group.token, header, body)
+
+    def _serve_request(self, session: _Session, verb: str, size: int) -> None:
+        connection, deadline = session.connection, time.monotonic() + _ANSWER_SECONDS
+        subject = connection.subject
+        handler = self._handlers.get(verb)
+        allowed = handler is not None and subject.role in handler.roles
+        most = handler.most_bytes if handler is not None and allowed else MAX_REQUEST_BYTES
+        if size > most:
+            raise MalformedMessage(f"a request of {size} bytes exceeds the limit of {most}")
+        try:
+            body = msgspec.msgpack.decode(session.stream.read(size, deadline))
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise MalformedMessage(f"malformed request: {error}") from None
+        answer = b""
+        if handler is None:
+            header = AnswerHeader("protocol", f"{verb!r} is unknown to this version")
+        elif not allowed:
+            wanted = " or ".join(sorted(handler.roles))
+            header = AnswerHeader("role", f"{verb} requires the role {wanted}, not {subject.role}")
+        else:
+            caller = Caller(subject.node_id, subject.number, subject.role, connection.address)
+            try:
+                header, answer = (
+                    AnswerHeader(),
+                    msgspec.msgpack.encode(handler.answer(caller, body)),
+                )
+            except EdgeError as error:
+                header = AnswerHeader("refused", str(error)[:1000])
+            except Exception as error:
+                log.exception("the request %s failed", verb)
+                told = f"{type(error).__name__}: {error} (a bug in edgesdk)"
+                header = AnswerHeader("refused", told[:1000])
+        session.answer(0, NO_TOKEN, header, answer)
+        session.stream.drain(time.monotonic() + _ANSWER_SECONDS)

@@ -1,0 +1,1 @@
+"""The layer above the nodes: profiling, machine providers, fleet control and the portal."""

@@ -1,0 +1,140 @@
+"""Runs a fleet from the first machine to the final report, as ``edgesdk manage --apply`` does."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, cast
+
+import msgspec
+
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.fleet.control.budget import Account, Budget
+from edgesdk.fleet.control.fleet import FleetController
+from edgesdk.fleet.control.handovers import HandoverJournal
+from edgesdk.fleet.control.manager import (
+    collecting_results,
+    final_report,
+    manage_fleet,
+    release_machines,
+)
+from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.control.report import ManageDocument
+from edgesdk.fleet.providers.interface import Provider, WatchedProvider
+from edgesdk.planner import Plan, Problem
+from edgesdk.support.files import write_atomically
+
+_STOPPED_S = 60.0
+
+
+class FleetRun(NamedTuple):
+    """A solved problem and its timing; see :func:`~edgesdk.fleet.control.manager.manage_fleet`.
+
+    *jobs* names the applications whose results are collected.
+    """
+
+    problem: Problem
+    streams: Sequence[ManagedStream]
+    plan: Plan
+    jobs: list[str]
+    period: float
+    duration: float | None
+
+
+class _AppliedPlan:
+    """Remembers in *file* which problem the fleet was planned for.
+
+    Autoscaling and drains move streams away from the plan. A manager that restarts with the same
+    problem leaves them there. Without the file, it returns them to the plan, with their state.
+    """
+
+    def __init__(self, file: Path, run: FleetRun) -> None:
+        facts = run.problem, [stream.name for stream in run.streams]
+        self._file = file
+        self._digest = hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()
+        self.is_same = False
+        with suppress(OSError):
+            self.is_same = file.read_bytes() == self._digest.encode()
+            if not self.is_same:
+                file.unlink()
+
+    def save(self) -> None:
+        with suppress(OSError):
+            write_atomically(self._file, self._digest.encode())
+
+
+def apply_plan(
+    run: FleetRun,
+    document: ManageDocument,
+    machines: Provider,
+    operator: Credentials,
+    account: Budget,
+    folder: Path,
+    stop: threading.Event,
+    tell: Callable[[str], None],
+    interruptibly: Callable[[Callable[[], object]], object] = lambda work: work(),
+) -> ManageDocument:
+    """Manages *machines* until *stop* is set or the duration ends, and returns *document* with the
+    final state. Results are written into *folder*.
+
+    *interruptibly* runs work that may be abandoned at *stop*. Raises ProviderError, and
+    ProgramError if an application cannot be uploaded.
+    """
+    is_local, is_watched = document.provider == "local", isinstance(machines, WatchedProvider)
+    with collecting_results(machines, operator, folder, run.jobs, stop, tell) as (source, ask):
+        if isinstance(account, Account):
+            account.begin(source.hosts(), ended_with_it=is_local)
+        # Agents on this machine read the same files.
+        programs = None if is_local else ProgramSender(ask, tell)
+        if programs is not None and run.duration != 0:  # a run of no duration only cleans up
+            programs.pack(stream.app for stream in run.streams)  # before machines cost money
+        journal = HandoverJournal(folder / "handovers" if is_watched else None)
+        live = FleetController(
+            run.problem,
+            run.streams,
+            source,
+            ask,
+            account,
+            told=tell,
+            programs=programs,
+            results=True,
+            journal=journal,
+        )
+        manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, tell)
+        if isinstance(machines, WatchedProvider):
+            machines.check_applications({stream.app for stream in run.streams})
+            applied = _AppliedPlan(folder / "applied.sha256", run)
+            manage = partial(
+                manage, changed=machines.changed, resume=applied.is_same, on_settled=applied.save
+            )
+        began = time.monotonic()
+        terminates = source.spends and run.duration is not None
+        if terminates:  # pending launch requests must finish, or instances would leak
+            try:
+                manage()
+            finally:
+                release_machines(source, account, tell)
+                journal.clear()
+                waits = is_watched and not stop.is_set()
+                if waits and not cast(WatchedProvider, machines).wait_until_stopped(_STOPPED_S):
+                    tell("some machines are still shutting down")
+        else:
+            interruptibly(manage)  # an unresponsive machine must not block the exit
+            if is_watched and live.machines:
+                tell(
+                    f"{len(live.machines)} machines keep running until their lease ends. Run this "
+                    "command again to adopt them, or with --duration 0 to terminate them"
+                )
+        document = msgspec.structs.replace(
+            final_report(document, live, time.monotonic() - began),
+            released=terminates or not source.spends,
+        )
+    if document.released and isinstance(account, Account):
+        account.begin((), ended_with_it=False)  # nothing is billed any more
+    return document

@@ -1,0 +1,427 @@
+"""Assigns streams to machines and ensures that no stream is lost during a migration."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from edgesdk.cluster.status import MemberStatus
+from edgesdk.errors import EdgeError
+from edgesdk.fleet.control.handovers import HandoverJournal
+from edgesdk.fleet.control.observer import ManagedMachine, ManagedStream
+from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.providers.interface import Ask, Host
+from edgesdk.planner.autoscaler import RunningFleet
+from edgesdk.runtime.pipeline.operator_state import StateBundle
+
+Address = tuple[str, int]
+
+_OPENING_S = 6.0
+_LOOK_S = 0.1
+_AT_ONCE = 4  # streams per request, to bound the size of the operator state
+_PAUSE_S = 30.0  # the old machine resumes if this manager dies before it removes the stream
+_DRAINED_S = 3600.0
+_RESTART_S = 120.0  # a camera waits this long for a drained state, in case this manager restarts
+_RESUME_S = 0.001  # a pause that replaces a longer one
+
+Stream = tuple[str, str]
+"""An application and a camera."""
+
+
+class FleetAssigner:
+    """Applies the stream placement in *fleet*, which it does not modify.
+
+    programs: deploys programs to a machine. Without it, they must already be installed.
+    results: whether machines store results until they are fetched.
+    journal: holds the states that are between two machines. By default, in memory only.
+    left: migrating streams that are stateful or drained, with their source machine.
+    guests: streams whose machine is not ready, with their temporary machine.
+    drained: streams that come from a leaving machine. They move without an overlap even if they
+        are stateless, so that no frame is reported twice.
+    """
+
+    def __init__(
+        self,
+        streams: Sequence[ManagedStream],
+        fleet: RunningFleet,
+        ask: Ask,
+        told: Callable[[str], None],
+        programs: ProgramSender | None = None,
+        results: bool = False,
+        journal: HandoverJournal | None = None,
+    ) -> None:
+        self._streams, self._fleet, self._ask, self._told = streams, fleet, ask, told
+        self._programs, self._results = programs, results
+        self._revision = 0
+        self.left: dict[int, str] = {}
+        self.guests: dict[int, str] = {}
+        self.drained: set[int] = set()
+        self._journal = journal or HandoverJournal()
+        self._rejections: dict[str, str] = {}  # the last one of each machine
+
+    def recover(self, hosts: Mapping[str, Host], running: Mapping[str, list[int]]) -> None:
+        """Takes back the streams that an earlier manager assigned without delivering their state.
+
+        They are removed from their machine and from *running*, the streams of each of *hosts*, so
+        that their handover is repeated.
+        """
+        slots = {stream.name: slot for slot, stream in enumerate(self._streams)}
+        undone = set()
+        for name, handover in list(self._journal.open.items()):
+            if slots.get(name) in running.get(handover.target, ()):
+                running[handover.target].remove(slots[name])
+                undone.add(handover.target)
+        for id_ in sorted(undone):
+            self._send(hosts[id_], self.document(running[id_]))
+        staying = {s for id_, here in running.items() if hosts[id_].state == "ready" for s in here}
+        for name in list(self._journal.open):
+            if name not in slots or slots[name] in staying:
+                self._journal.finish(name)
+            else:
+                self._journal.record(name)
+                self.drained.add(slots[name])
+
+    def park(self, host: Host, slots: Sequence[int]) -> None:
+        """Stops the streams *slots* on *host*, and holds their state until they are assigned."""
+        for slot in slots:
+            del self.left[slot]
+        for some in _batches([self._named(s) for s in slots]) if host.live_address else ():
+            assert host.address is not None
+            self._hold(some, _take(self._ask, host.address, some, _DRAINED_S, self._told))
+
+    def _hold(self, some: Sequence[Stream], states: StateBundle, target: str = "") -> None:
+        for stream in some:
+            mine = _selected([states], [stream]) if states.states else None
+            self._journal.record("/".join(stream), target, mine)
+
+    def _held(self, stream: int) -> StateBundle | None:
+        return self._journal.state(self._streams[stream].name)
+
+    def keeps_state(self, stream: int) -> bool:
+        """Returns whether the state of *stream* is somewhere other than on its planned machine."""
+        return stream in self.left or stream in self.guests or self._held(stream) is not None
+
+    def _named(self, slot: int) -> Stream:
+        return self._streams[slot].klass, self._streams[slot].camera
+
+    def assign(
+        self, machines: Mapping[str, ManagedMachine], hosts: Mapping[str, Host], now_s: float
+    ) -> None:
+        """Updates the machines whose streams changed, a stream's new machine before its old one.
+
+        A rejected assignment is retried on the next call.
+        """
+        by_slot = {machine.slot: (id_, machine) for id_, machine in machines.items()}
+
+        def runs_elsewhere(stream: int, but: str) -> bool:
+            """Returns whether *stream* has been assigned to its planned machine."""
+            id_, machine = by_slot.get(int(self._fleet.machine[stream]), (but, None))
+            return id_ != but and machine is not None and stream in (machine.told or ())
+
+        self._tell_changed(machines, hosts, now_s, runs_elsewhere)
+        if gone := [s for s, id_ in self.guests.items() if runs_elsewhere(s, id_)]:
+            for stream in gone:
+                del self.guests[stream]
+            self._tell_changed(machines, hosts, now_s, runs_elsewhere)
+
+    def _tell_changed(
+        self,
+        machines: Mapping[str, ManagedMachine],
+        hosts: Mapping[str, Host],
+        now_s: float,
+        runs_elsewhere: Callable[[int, str], bool],
+    ) -> None:
+        placed, visiting = self._fleet.streams_by_machine(), dict[str, list[int]]()
+        for stream, id_ in self.guests.items():
+            visiting.setdefault(id_, []).append(stream)
+        changed = []
+        for id_, machine in machines.items():
+            host, streams = hosts.get(id_), placed.get(machine.slot, [])
+            if id_ in visiting:
+                streams = sorted({*streams, *visiting[id_]})
+            if tuple(streams) != machine.told and host and host.state == "ready" and host.address:
+                changed.append((set(streams) <= set(machine.told or ()), id_, host, set(streams)))
+        for _, id_, host, mine in sorted(changed, key=lambda item: item[:2]):
+            before = set(machines[id_].told or ())
+            if any(not runs_elsewhere(s, id_) for s in before - mine):
+                continue  # the new machine has not accepted it yet, so it keeps running here
+            if self._tell(host, sorted(mine), mine - before, machines, hosts):
+                machines[id_].told, machines[id_].told_s = tuple(sorted(mine)), now_s
+
+    def document(self, slots: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
+        """Makes the assignment for a machine that has the streams *slots*: see
+        :mod:`edgesdk.runtime.agent`."""
+        cameras = {self._streams[s].camera: {"uri": self._streams[s].uri} for s in slots}
+        apps: dict[str, Any] = {}
+        for s in slots:
+            stream = self._streams[s]
+            rate = {"fps": stream.fps} if stream.fps else {}
+            if stream.fps and stream.keyframes:
+                rate["keyframes"] = True  # earlier releases ignore it
+            app = apps.setdefault(stream.klass, {"app": stream.app, "cameras": [], **rate})
+            app["cameras"].append(stream.camera)
+            if stream.models:
+                app["models"] = dict(stream.models)  # earlier releases ignore it
+        found = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
+        if self._results:
+            found["results"] = True
+        return {**found, "awaits": list(awaits)} if awaits else found
+
+    def _sources(self, host: Host, new: set[int], hosts: Mapping[str, Host]) -> dict[str, set[int]]:
+        """Groups the streams that are *new* on *host* by the machine that has their state."""
+        sources: dict[str, set[int]] = {}
+        for stream in sorted(new):
+            id_ = self.left.get(stream)
+            if self.guests.get(stream, host.id) != host.id and (
+                stream in self.drained or not self._streams[stream].stateless
+            ):
+                id_ = self.guests[stream]
+            if id_ is None or id_ == host.id:
+                continue
+            if id_ in hosts and hosts[id_].live_address:
+                sources.setdefault(id_, set()).add(stream)
+            elif not self._streams[stream].stateless and self._held(stream) is None:
+                name = self._streams[stream].name
+                self._told(f"{name}: starting without its previous state: {id_} is gone")
+        return sources
+
+    def _tell(
+        self,
+        host: Host,
+        mine: Sequence[int],
+        new: set[int],
+        machines: Mapping[str, ManagedMachine],
+        hosts: Mapping[str, Host],
+    ) -> bool:
+        """Assigns the streams *mine* to *host*, with the state of those that are *new* there."""
+        assert host.address is not None  # it is ready
+        sources = self._sources(host, new, hosts)
+        arriving = set().union(*sources.values(), (s for s in new if self._held(s)))
+        joining = self._joining(host, machines[host.id], arriving, sources)
+        awaited = {self._streams[s].camera for s in arriving - joining}
+        is_repeated = any(self._target(s) == host.id for s in arriving)
+        is_drained = not self.drained.isdisjoint(arriving - joining)
+        for stream in arriving:
+            self._journal.record(self._streams[stream].name, host.id)
+        self._transfer(host, joining, sources, machines, hosts, ahead=True)
+        document = self.document(mine, sorted(awaited))
+        if not self._send(host, document | ({"awaits_s": _RESTART_S} if is_drained else {})):
+            self._resume(joining, sources, hosts)
+            return False
+        # Operator states are fetched as late as possible; the old machine goes on until then.
+        end = time.monotonic() + _OPENING_S
+        while (
+            time.monotonic() < end and awaited and not awaited <= streaming(self._ask, host.address)
+        ):
+            time.sleep(_LOOK_S)
+        is_whole = self._transfer(host, arriving - joining, sources, machines, hosts)
+        if not is_whole and is_drained and not is_repeated:
+            return False  # the state is held, for this machine or for its replacement
+        for stream in mine:
+            self.left.pop(stream, None)
+            self._journal.finish(self._streams[stream].name)
+            if self.guests.get(stream) != host.id:
+                self.drained.discard(stream)
+        return True
+
+    def _joining(
+        self, host: Host, machine: ManagedMachine, slots: set[int], sources: Mapping[str, set[int]]
+    ) -> set[int]:
+        """Returns those of *slots* whose state must be sent ahead of the assignment.
+
+        A camera cannot wait for a state if *host* already analyses it, and it starts with the first
+        one that arrives, so it cannot wait for those of several machines either.
+        """
+        assert host.address is not None
+        cameras = {s: self._streams[s].camera for s in slots}
+        busy = {self._streams[s].camera for s in machine.told or ()}
+        if slots and machine.told is None:
+            waiting = {cameras[s] for s in slots if self._target(s) == host.id}
+            busy = _cameras(self._ask, host.address).keys() - waiting
+        origins = (*sources.values(), slots.difference(*sources.values()))
+        parts = Counter(camera for some in origins for camera in {cameras[s] for s in some})
+        return {s for s, camera in cameras.items() if camera in busy or parts[camera] > 1}
+
+    def _target(self, stream: int) -> str:
+        handover = self._journal.open.get(self._streams[stream].name)
+        return handover.target if handover else ""
+
+    def _send(self, host: Host, document: dict[str, Any]) -> bool:
+        """Sends an assignment and its programs; returns whether *host* accepted it."""
+        assert host.address is not None
+        self._revision += 1
+        try:
+            if self._programs is not None:
+                for app in document["apps"].values():
+                    app["app"] = self._programs.send(host.address, app["app"])
+            self._ask(host.address, "assign", document | {"revision": self._revision})
+        except EdgeError as error:
+            if self._rejections.get(host.id) != str(error):
+                self._rejections[host.id] = str(error)
+                self._told(f"{host.id} rejected its streams: {error}")
+            return False
+        self._rejections.pop(host.id, None)
+        return True
+
+    def _transfer(
+        self,
+        host: Host,
+        slots: set[int],
+        sources: Mapping[str, set[int]],
+        machines: Mapping[str, ManagedMachine],
+        hosts: Mapping[str, Host],
+        *,
+        ahead: bool = False,
+    ) -> bool:
+        """Gives *host* the states of *slots*, from their *sources* or else from the journal;
+        returns whether it received them all. *ahead* is as in :func:`hand_over`."""
+        assert host.address is not None
+        is_whole = True
+        for id_, moved in sources.items():
+            source = hosts[id_]
+            assert source.address is not None
+            staying = set(machines[id_].told or ()) - moved if id_ in machines else set()
+            is_whole &= hand_over(
+                self._ask,
+                source.address,
+                host.address,
+                [self._named(s) for s in sorted(moved & slots)],
+                self._told,
+                pause_s=_DRAINED_S if source.state == "leaving" else _PAUSE_S,
+                in_use={self._streams[s].camera for s in staying},
+                ahead=ahead,
+                taken=lambda some, states: self._hold(some, states, host.id),
+            )
+        parked = {self._named(s): self._held(s) for s in slots.difference(*sources.values())}
+        for some in _batches(list(parked)):
+            states = _selected([held for stream in some if (held := parked[stream])], some)
+            is_whole &= _give(self._ask, host.address, some, states, self._told, ahead=ahead)
+        return is_whole
+
+    def _resume(
+        self, slots: set[int], sources: Mapping[str, set[int]], hosts: Mapping[str, Host]
+    ) -> None:
+        """Lets the streams of *sources* continue there, of which *slots* have been paused."""
+        for id_, moved in sources.items():
+            address = hosts[id_].address
+            assert address is not None
+            for some in _batches([self._named(s) for s in moved & slots]):
+                with suppress(EdgeError):
+                    _ask_for_states(self._ask, address, some, _RESUME_S)
+            for stream in moved:
+                self._journal.finish(self._streams[stream].name)
+
+
+def hand_over(
+    ask: Ask,
+    source: Address,
+    target: Address,
+    streams: Sequence[Stream],
+    told: Callable[[str], None],
+    *,
+    pause_s: float = 0.0,
+    in_use: AbstractSet[str] = frozenset(),
+    ahead: bool = False,
+    taken: Callable[[Sequence[Stream], StateBundle], object] = lambda some, states: None,
+) -> bool:
+    """Moves the state of *streams* (application, camera) from *source* to *target*, and returns
+    whether *target* accepted all that was taken.
+
+    The cameras on *target* wait for it (see ``Assignments.awaits``) and then start even if the
+    transfer fails. Those on *source* pause for *pause_s*, except the cameras *in_use* by streams
+    that stay there. Lost state is reported through *told*, not raised.
+
+    ahead: the streams are not yet assigned to *target*, which keeps their state until they are.
+    taken: receives each part of the state before *target* does.
+    """
+    is_whole = True
+    for shared, seconds in ((False, pause_s), (True, 0.0)):
+        for some in _batches([stream for stream in streams if (stream[1] in in_use) == shared]):
+            states = _take(ask, source, some, seconds, told)
+            taken(some, states)
+            is_whole &= _give(ask, target, some, states, told, ahead=ahead)
+    return is_whole
+
+
+def _batches(streams: Sequence[Stream]) -> Iterator[list[Stream]]:
+    """Splits *streams* into requests. A camera starts with its first state, so it is not split."""
+    some: list[Stream] = []
+    for stream in sorted(streams, key=lambda stream: stream[1]):
+        if len(some) >= _AT_ONCE and some[-1][1] != stream[1]:
+            yield some
+            some = []
+        some.append(stream)
+    if some:
+        yield some
+
+
+def _ask_for_states(ask: Ask, source: Address, some: Sequence[Stream], pause_s: float) -> Any:
+    return ask(source, "state.take", {"streams": [list(one) for one in some], "pause_s": pause_s})
+
+
+def _take(
+    ask: Ask, source: Address, some: Sequence[Stream], pause_s: float, told: Callable[[str], None]
+) -> StateBundle:
+    try:
+        return msgspec.convert(_ask_for_states(ask, source, some, pause_s), StateBundle)
+    except (EdgeError, msgspec.ValidationError) as error:
+        told(f"{', '.join(map('/'.join, some))}: its state is lost: {error}")
+        return StateBundle(cameras=sorted({camera for _, camera in some}))
+
+
+def _give(
+    ask: Ask,
+    target: Address,
+    some: Sequence[Stream],
+    states: StateBundle,
+    told: Callable[[str], None],
+    *,
+    ahead: bool,
+) -> bool:
+    if ahead:  # no camera waits for them
+        states = msgspec.structs.replace(states, cameras=[])
+    try:
+        ask(target, "state.give", msgspec.to_builtins(states, builtin_types=(bytes,)))
+    except EdgeError as error:
+        told(f"{', '.join(map('/'.join, some))}: its state was not delivered: {error}")
+        return False
+    for state in states.states:
+        told(f"{state.camera}: migrated the state of {state.name}")
+    for one in states.anew:
+        told(f"{one.camera}: {one.name} is starting without its previous state: {one.why}")
+    return True
+
+
+def _selected(held: Sequence[StateBundle], some: Sequence[Stream]) -> StateBundle:
+    """Returns the part of the bundles *held* that belongs to the streams *some*."""
+    cameras = {camera for _, camera in some}
+    states = {
+        (s.camera, s.operator, s.apps): s
+        for one in held
+        for s in one.states
+        if any((app, s.camera) in some for app in s.apps) or (not s.apps and s.camera in cameras)
+    }
+    anew = {(s.camera, s.operator): s for one in held for s in one.anew if s.camera in cameras}
+    return msgspec.structs.replace(
+        held[0], states=list(states.values()), anew=list(anew.values()), cameras=sorted(cameras)
+    )
+
+
+def streaming(ask: Ask, address: Address) -> set[str]:
+    """Returns the cameras from which the agent gets frames; none if it does not answer."""
+    return {camera for camera, state in _cameras(ask, address).items() if state == "streaming"}
+
+
+def _cameras(ask: Ask, address: Address) -> dict[str, str]:
+    """Returns the state of each camera that the agent analyses."""
+    try:
+        seen = msgspec.convert(ask(address, "status", {}), MemberStatus)
+    except (EdgeError, msgspec.ValidationError):
+        return {}
+    return {s.camera: s.camera_state for s in seen.streams if s.camera_state not in ("", "ended")}

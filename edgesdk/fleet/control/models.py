@@ -1,0 +1,55 @@
+"""Resolves model requirements once for a fleet.
+
+Machines that chose for themselves would differ after one failed download, and with them the
+results and the operator ids by which state migrates.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from edgesdk.errors import Cancelled, ModelError, NetworkUnavailable
+from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.graph import compile_applications, load_application
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.runtime.models.choice import fallback_warning
+from edgesdk.runtime.models.manager import download_progress, no_progress
+
+
+def with_fleet_models(
+    streams: Sequence[ManagedStream],
+    registry: ModelRegistry,
+    report: Callable[[str], object],
+    stop: threading.Event,
+) -> list[ManagedStream]:
+    """Returns *streams* with a model for each requirement of their applications.
+
+    The models are chosen, downloaded and recorded in *registry* as for a node, so a restart keeps
+    them. *report* receives each choice, and why none could be made. *stop* cancels a download.
+    """
+    models: dict[str, dict[str, str]] = {}
+    for app in dict.fromkeys(stream.app for stream in streams):
+        try:
+            models[app] = _choose(app, registry, stop)
+        except (Cancelled, ModelError, NetworkUnavailable) as error:  # noqa: PERF203
+            report(f"{app}: each machine chooses its own model, because this one cannot: {error}")
+            models[app] = {}
+    for requirement, name in sorted({pair for pairs in models.values() for pair in pairs.items()}):
+        warning = fallback_warning(registry, requirement, name)
+        report(warning or f'the fleet uses {name} for "{requirement}"')
+    return [replace(stream, models=tuple(models[stream.app].items())) for stream in streams]
+
+
+def _choose(app: str, registry: ModelRegistry, stop: threading.Event) -> dict[str, str]:
+    """Returns the model names by requirement of the application at the address *app*."""
+    references = set()
+    with registry.choosing(download_progress(no_progress, stop)) as choose:
+
+        def resolve(reference: str) -> ModelCard:
+            references.add(reference.partition("@")[0])
+            return choose(reference)
+
+        compile_applications([(load_application(app), "camera")], resolve)
+        return {key: choose(key).name for key in sorted(references) if registry.is_requirement(key)}

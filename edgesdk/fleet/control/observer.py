@@ -1,0 +1,302 @@
+"""Collects the resource use and achieved frame rates of machines and streams from the agents."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.cluster.status import MemberStatus
+from edgesdk.errors import EdgeError, PeerError
+from edgesdk.fleet.providers.interface import Ask, Host
+from edgesdk.planner.autoscaler import (
+    AnalysisRate,
+    FramesSeen,
+    RunningFleet,
+    analysis_rate,
+    hidden_need,
+)
+from edgesdk.planner.problem import Problem
+from edgesdk.support.snapshot import ApplicationHealth
+
+_LEAST_S = 4.0
+_AT_ONCE = 16
+
+
+def status_of(ask: Ask, host: Host) -> MemberStatus:
+    """Returns a host's status. Raises EdgeError if the response is missing or unreadable."""
+    if host.address is None:
+        raise PeerError(f"{host.id} has no address yet", cause="unreachable")
+    try:
+        return msgspec.convert(ask(host.address, "status", {}), MemberStatus)
+    except msgspec.ValidationError as error:
+        said = f"{host.id} sent a response that this version cannot read: {error}"
+        raise PeerError(said, cause="protocol") from None
+
+
+def statuses(ask: Ask, hosts: Sequence[Host]) -> dict[str, MemberStatus | EdgeError]:
+    """Asks *hosts* for their status in parallel, so that one that hangs delays no other."""
+
+    def one(host: Host) -> MemberStatus | EdgeError:
+        try:
+            return status_of(ask, host)
+        except EdgeError as error:
+            return error
+
+    if not hosts:
+        return {}
+    with ThreadPoolExecutor(min(_AT_ONCE, len(hosts)), thread_name_prefix="look") as pool:
+        return dict(zip((host.id for host in hosts), pool.map(one, hosts), strict=True))
+
+
+def has_restarted(before: MemberStatus, seen: MemberStatus, apart_s: float) -> bool:
+    """Returns whether two statuses, at least *apart_s* seconds apart, are of different processes.
+
+    The uptime decides where the pid cannot: in a container it is always the same.
+    """
+    return before.pid != seen.pid or seen.seconds < max(before.seconds, 0.9 * apart_s)
+
+
+class FleetObserver:
+    """Tracks each stream's resource use and *rates*, by slot. *fleet* is not modified.
+
+    *measured* has shape (streams, resources) in the fleet's units; *planned* is used until there is
+    a measurement.
+
+    warm_s: see :class:`~edgesdk.fleet.control.fleet.FleetController`.
+    """
+
+    def __init__(
+        self,
+        problem: Problem,
+        streams: Sequence[ManagedStream],
+        fleet: RunningFleet,
+        ask: Ask,
+        told: Callable[[str], None],
+        warm_s: float,
+    ) -> None:
+        self._streams, self._fleet = streams, fleet
+        self._ask, self._told, self._warm_s = ask, told, warm_s
+        scale = np.array([r.scale for r in problem.resources], float)
+        classes = {c.name: c for c in problem.classes}
+        needs = np.array([classes[s.klass].needs for s in streams], float)
+        self.planned: NDArray[np.float64] = needs.reshape(len(streams), len(scale)) / scale
+        self.measured = self.planned.copy()
+        self.rates: dict[int, AnalysisRate] = {}
+        self._reported: dict[tuple[str, str], str] = {}  # states, by node and application
+        names = [r.name for r in problem.resources]
+        self._cpu = names.index("cpu") if "cpu" in names else None
+        self._memory = names.index("memory") if "memory" in names else None
+
+    def running(self, hosts: Sequence[Host]) -> dict[str, list[int]]:
+        """Returns the slots of the streams that an earlier manager gave to each of *hosts*."""
+        slots = {(stream.klass, stream.camera): slot for slot, stream in enumerate(self._streams)}
+        live = [host for host in hosts if host.live_address]
+        answers = statuses(self._ask, live)
+        # The streams of a machine that does not answer would be started elsewhere, so ask twice.
+        answers |= statuses(self._ask, [h for h in live if isinstance(answers[h.id], EdgeError)])
+        found: dict[str, list[int]] = {host.id: [] for host in hosts}
+        for id_, seen in answers.items():
+            if isinstance(seen, MemberStatus):
+                here = {
+                    (s.app, s.camera) for s in seen.streams if s.camera_state not in ("", "ended")
+                }
+                found[id_] = sorted(slots[key] for key in here if key in slots)
+        return found
+
+    def look(
+        self,
+        machines: Mapping[str, ManagedMachine],
+        hosts: Mapping[str, Host],
+        now_s: float,
+        *,
+        also: AbstractSet[str] = frozenset(),
+        guests: AbstractSet[str] = frozenset(),
+        fresh_s: float = 0.0,
+    ) -> set[str]:
+        """Queries all ready machines, keeping the previous values of those that do not respond.
+
+        *also* lists further machines to query, and those that do not respond are returned. *guests*
+        lists machines that also run other machines' streams, so their use is not attributed.
+        Machines that responded less than *fresh_s* seconds ago are not queried.
+        """
+        ids = [
+            id_
+            for id_, machine in machines.items()
+            if not fresh_s or machine.unanswered or now_s - machine.heard_s >= fresh_s
+        ]
+        ids += sorted(also - machines.keys())
+        ready = [hosts[id_] for id_ in ids if id_ in hosts and hosts[id_].state == "ready"]
+        silent = set()
+        asked_s, answers = time.monotonic(), statuses(self._ask, ready)
+        answered_s = time.monotonic()
+        placed = self._fleet.streams_by_machine() if answers else {}
+        for id_, seen in answers.items():
+            if id_ not in machines:
+                if isinstance(seen, EdgeError):
+                    silent.add(id_)
+                continue
+            machine = machines[id_]
+            if isinstance(seen, EdgeError):
+                machine.refuses = isinstance(seen, PeerError) and seen.cause == "not listening"
+                machine.unanswered += 1
+                if machine.unanswered == 1:
+                    self._told(f"{id_} does not report its state: {seen}")
+                continue
+            machine.unanswered, machine.heard_s = 0, now_s
+            before, then = machine.seen, machine.at_s
+            is_same = before is not None and not has_restarted(
+                before, seen, asked_s - machine.received_s
+            )
+            if is_same and now_s - then < _LEAST_S:
+                continue  # a few frames more or less would be a large share of so short a time
+            machine.seen, machine.at_s, machine.received_s = seen, now_s, answered_s
+            if before is None:
+                continue
+            if not is_same:
+                machine.told = None  # the agent restarted and may have lost its assignment
+            elif id_ not in guests:
+                self._compare(machine, placed.get(machine.slot, []), before, seen, now_s - then)
+        return silent
+
+    def _faulty(self, before: MemberStatus, seen: MemberStatus) -> dict[str, bool]:
+        """Reports and returns the applications whose own code has failed between two statuses, each
+        with whether it was quarantined all that time."""
+        found = {}
+        for app, now in seen.health.items():
+            then = before.health.get(app, ApplicationHealth())
+            key = seen.node, app
+            if now.is_faulty or then.is_faulty or now.restarts > then.restarts:
+                found[app] = now.state == then.state == "quarantined"
+                if now.error and self._reported.get(key) != now.state:
+                    self._reported[key] = now.state
+                    state = now.state if now.is_faulty else "running again after a failure"
+                    cause = ": ".join(filter(None, (now.operator, now.error)))
+                    self._told(
+                        f"application {app} is {state} on {seen.node} ({cause}); its own code is "
+                        "at fault, so it is not moved and no machine is added for it"
+                    )
+            else:
+                self._reported.pop(key, None)
+        return found
+
+    def _compare(
+        self,
+        machine: ManagedMachine,
+        mine: list[int],
+        before: MemberStatus,
+        seen: MemberStatus,
+        seconds: float,
+    ) -> None:
+        if before.machine is None or seen.machine is None or not mine:
+            return
+        then = {(s.app, s.camera): s for s in before.streams}
+        now = {(s.app, s.camera): s for s in seen.streams}
+        faulty = self._faulty(before, seen)
+        for slot in mine:
+            stream = self._streams[slot]
+            key = (stream.klass, stream.camera)
+            if key in then and key in now:
+                a, b = then[key], now[key]
+                looked = FramesSeen(
+                    seconds=seconds,
+                    captured=b.captured - a.captured,
+                    analysed=(b.ok + b.late + b.held) - (a.ok + a.late + a.held),
+                    missed=(b.dropped + b.failed) - (a.dropped + a.failed),
+                    streaming=b.camera_state == "streaming",
+                )
+                self.rates[slot] = analysis_rate(looked, stream.fps)
+                if stream.klass in faulty:
+                    self.rates[slot] = AnalysisRate(self.rates[slot].eta, "outside")
+        if any(self._streams[slot].klass in faulty for slot in mine):
+            # A worker that spins or leaks distorts the whole machine's figures; one that is
+            # quarantined uses nothing, and its streams keep their place for a corrected version.
+            is_distorted = not all(faulty.values())
+            reset = [s for s in mine if is_distorted or self._streams[s].klass in faulty]
+            self.measured[reset] = self.planned[reset]
+            mine = sorted(set(mine) - set(reset))
+            if not mine:
+                return
+        used: dict[Any, float] = {
+            self._cpu: (seen.machine.cpu_seconds - before.machine.cpu_seconds) / seconds,
+            self._memory: seen.machine.memory / 1e9,
+        }
+        for resource, amount in used.items():
+            if resource is None or machine.at_s - machine.told_s < self._warm_s:
+                continue
+            shares = self.planned[mine, resource]
+            total = float(shares.sum())
+            for slot, share in zip(mine, shares, strict=True):
+                part = amount * (float(share) / total if total else 1 / len(mine))
+                if resource == self._cpu and slot in self.rates:
+                    part = hidden_need(part, self.rates[slot])
+                self.measured[slot, resource] = part
+
+
+@dataclass(frozen=True, slots=True)
+class ManagedStream:
+    """Describes one camera of one class: the application on it, and its desired rate.
+
+    models: the fleet's model for each of the application's requirements; without one, a machine
+    chooses.
+    """
+
+    klass: str
+    camera: str
+    uri: str
+    app: str
+    fps: float
+    pixels: int = 0
+    stateless: bool = True
+    keyframes: bool = False
+    models: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def name(self) -> str:
+        return f"{self.klass}/{self.camera}"
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """Counts a lost machine's streams: placed in free capacity, degraded, or waiting for a boot."""
+
+    machine: str
+    headroom: int
+    degraded: int
+    waiting: int
+
+    def __str__(self) -> str:
+        parts = (
+            (self.headroom, "were placed on other machines"),
+            (self.degraded, "run at a reduced rate, as do others, until a machine is available"),
+            (self.waiting, "are waiting for a machine to boot"),
+        )
+        said = [f"{count} {words}" for count, words in parts if count]
+        return f"{self.machine}: {', '.join(said) or 'it had no streams'}"
+
+
+@dataclass(eq=False)
+class ManagedMachine:
+    """The state of a machine. *unanswered* counts consecutive missed responses, *heard_s* is the
+    time of the last response, and *refuses* is true if the machine is up but no agent listens.
+    """
+
+    slot: int
+    told: tuple[int, ...] | None = None
+    """The streams of its last assignment; None before the first."""
+    seen: MemberStatus | None = None
+    at_s: float = 0.0
+    received_s: float = 0.0
+    """When *seen* had arrived, on the monotonic clock."""
+    told_s: float = 0.0
+    began_s: float = 0.0
+    heard_s: float = 0.0
+    unanswered: int = 0
+    refuses: bool = False

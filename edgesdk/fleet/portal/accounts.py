@@ -1,0 +1,191 @@
+"""The portal's accounts: roles, limits and API tokens."""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+from typing import Any
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.database import Database
+from edgesdk.support.web.passwords import Passwords, check_name, hash_secret
+
+__all__ = ["GUEST", "ROLES", "Accounts", "User"]
+
+ROLES = ("viewer", "runner", "author", "admin")
+"""Each role includes the previous ones. A *viewer* reads, a *runner* starts jobs, an *author*
+imports public cameras and uploads scripts, and an *admin* can do everything.
+"""
+
+
+class User(msgspec.Struct, frozen=True):
+    """An authenticated user.
+
+    most_cameras: the limit on cameras across all running jobs.
+    most_usd: the limit on job costs per 30 days, at cloud prices; None for no limit.
+    tag: restricts the user to cameras with this tag; empty for all cameras.
+    """
+
+    id: int | None
+    name: str
+    role: str
+    most_cameras: int
+    most_usd: float | None = None
+    tag: str = ""
+
+    def may(self, role: str) -> bool:
+        return ROLES.index(self.role) >= ROLES.index(role)
+
+
+GUEST = User(None, "guest", "runner", 100)
+"""The user of a demo portal who has not signed in."""
+
+
+class Accounts(Passwords):
+    """Reads and changes accounts. Thread-safe."""
+
+    _database: Database
+
+    def __init__(self, database: Database, *, guest: User | None = None) -> None:
+        super().__init__(database)
+        self._guest = guest
+
+    @property
+    def database(self) -> Database:
+        """Returns the database that holds the accounts."""
+        return self._database
+
+    def invite_first(self) -> str:
+        """Returns the first admin's invitation secret, or an empty string if an admin exists."""
+        query = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
+        if self._database.read.execute(query).fetchone():
+            return ""
+        found = self._database.read.execute("SELECT id FROM user WHERE name = 'admin'").fetchone()
+        return self.invite(found[0]) if found else self.add("admin", "admin")
+
+    def add(
+        self,
+        name: str,
+        role: str,
+        *,
+        most_cameras: int = 100,
+        most_usd: float | None = None,
+        tag: str = "",
+    ) -> str:
+        """Creates an account and returns the secret of its link. Raises PortalError."""
+        check_name(name)
+        settings = _checked(role=role, most_cameras=most_cameras, most_usd=most_usd, tag=tag)
+        try:
+            done = self._database.read.execute(
+                "INSERT INTO user (name, role, most_cameras, most_usd, tag) "
+                "VALUES (:name, :role, :most_cameras, :most_usd, :tag)",
+                {"name": name, **settings},
+            )
+        except sqlite3.IntegrityError:
+            raise PortalError(f"the account {name!r} already exists") from None
+        return self.invite(done.lastrowid or 0)
+
+    def of_session(self, secret: str) -> User | None:
+        """Returns the session's user. Without a valid session, returns the guest or None."""
+        row = self.session_row(secret)
+        return _user(row) if row else self._guest
+
+    def of_token(self, token: str) -> User | None:
+        """Returns the user of an API token, or None."""
+        row = self._database.read.execute(
+            "SELECT * FROM user WHERE token = ?", [hash_secret(token)]
+        )
+        found = row.fetchone()
+        return _user(found) if found else None
+
+    def new_token(self, user: int) -> str:
+        """Creates an API token, replacing the previous one."""
+        token = secrets.token_urlsafe(32)
+        self._change(user, "token = ?", hash_secret(token))
+        return token
+
+    def revoke_token(self, user: int) -> None:
+        """Ends the account's token, if it has one. Raises PortalError for an unknown account."""
+        self._change(user, "token = ?", None)
+
+    def tags(self) -> set[str]:
+        """Returns the tags to which accounts are confined."""
+        rows = self._database.read.execute("SELECT tag FROM user WHERE role != 'admin'")
+        return {word for (tag,) in rows for word in tag.split()}
+
+    def listed(self) -> list[dict[str, Any]]:
+        """Describes all accounts, without secrets."""
+        rows = self._database.read.execute("SELECT * FROM user ORDER BY name")
+        return [
+            {
+                **msgspec.structs.asdict(_user(row)),
+                "active": bool(row["password"]),
+                "has_token": bool(row["token"]),
+            }
+            for row in rows
+        ]
+
+    def change(
+        self,
+        user: int,
+        *,
+        role: str | UnsetType = UNSET,
+        most_cameras: int | UnsetType = UNSET,
+        most_usd: float | UnsetType | None = UNSET,
+        tag: str | UnsetType = UNSET,
+    ) -> None:
+        """Changes the settings that are given and keeps the others.
+
+        The tag of an account that becomes an admin applies again if it loses that role. Raises
+        PortalError, also where no admin would be left.
+        """
+        given = {"role": role, "most_cameras": most_cameras, "most_usd": most_usd, "tag": tag}
+        with self._database.write() as rows:
+            row = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
+            if row is None:
+                raise PortalError(f"there is no account {user}", status=404)
+            changes = {name: value for name, value in given.items() if value is not UNSET}
+            settings = _checked(**{"role": row["role"], **changes})
+            names = ", ".join(f"{name} = :{name}" for name in settings)
+            done = rows.execute(f"UPDATE user SET {names} WHERE id = :id", {**settings, "id": user})
+            _check_left(rows, done.rowcount, user)
+
+    def remove(self, user: int) -> None:
+        """Deletes an account and its sessions; its jobs stay. Raises PortalError."""
+        with self._database.write() as rows:
+            done = rows.execute("DELETE FROM user WHERE id = ?", [user])
+            _check_left(rows, done.rowcount, user)
+
+
+def _checked(**settings: Any) -> dict[str, Any]:
+    """Returns an account's *settings*, which include its role, as they are stored."""
+    role, most_usd = settings["role"], settings.get("most_usd")
+    if role not in ROLES:
+        raise PortalError(f"the role {role[:20]!r}: expected one of {', '.join(ROLES)}")
+    if not 0 <= settings.get("most_cameras", 0) <= 1_000_000:
+        raise PortalError(f"most_cameras {settings['most_cameras']}: expected 0 to 1000000")
+    if most_usd is not None and not 0 <= most_usd < 1e9:
+        raise PortalError(
+            f"most_usd {most_usd:g}: expected an amount in US dollars, or null for no limit"
+        )
+    if "tag" in settings:
+        settings["tag"] = settings["tag"].strip()
+    if role == "admin" and settings.get("tag"):
+        raise PortalError("an admin sees all cameras: leave the tag out")
+    return settings
+
+
+def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
+    if not changed:
+        raise PortalError(f"there is no account {user}", status=404)
+    left = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
+    if not rows.execute(left).fetchone():
+        raise PortalError("this would leave the portal without an admin: add another admin first")
+
+
+def _user(row: sqlite3.Row) -> User:
+    user = User(*(row[name] for name in User.__struct_fields__))
+    return msgspec.structs.replace(user, tag="") if user.may("admin") else user

@@ -1,0 +1,1 @@
+"""The portal's cameras: their store, their addresses, discovery and snapshots."""

@@ -1,0 +1,74 @@
+"""Downloads a snapshot or a camera list over HTTP."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import httpx
+
+from edgesdk.capture.jpeg import JpegSplitter
+from edgesdk.capture.readers.http import CameraClient
+from edgesdk.errors import CaptureError, PortalError
+
+__all__ = ["fetch", "fetch_picture", "with_option"]
+
+_PICTURE_BYTES = 8 << 20
+_TIMEOUT = 8.0
+
+
+def fetch(url: str, *, trusted: bool, most_bytes: int) -> bytes:
+    """Returns the body at *url*. trusted: allow addresses in a private network.
+
+    Raises PortalError for an invalid URL, and CaptureError if the address is not allowed, does not
+    respond, or sends more than *most_bytes*.
+    """
+    data = bytearray()
+    with _response(url, trusted=trusted) as response:
+        for chunk in response.iter_raw():
+            data += chunk
+            if len(data) > most_bytes:
+                raise CaptureError(f"the response is larger than {most_bytes >> 20} MB")
+    return bytes(data)
+
+
+def fetch_picture(url: str, *, trusted: bool) -> bytes:
+    """Returns the JPEG at *url*, or the first frame of an MJPEG stream. Raises like
+    :func:`fetch`.
+    """
+    end = time.monotonic() + _TIMEOUT
+    size = 0
+    with _response(url, trusted=trusted) as response:
+        splitter = JpegSplitter(_PICTURE_BYTES)
+        for chunk in response.iter_raw():
+            for picture in splitter.feed(chunk):
+                return bytes(picture)
+            size += len(chunk)
+            if size > _PICTURE_BYTES or time.monotonic() > end:
+                break
+        for picture in splitter.finish():
+            return bytes(picture)
+    kind = response.headers.get("content-type", "")[:60]
+    raise CaptureError(f"the server responded, but not with a JPEG ({kind or 'no content type'})")
+
+
+def with_option(uri: str, option: str) -> str:
+    """Returns a camera's *uri* with one of edgesdk's own options, such as ``private=0``."""
+    bare = uri.partition("#")[0]
+    return f"{bare}{'&' if '?' in bare else '?'}edge.{option}"
+
+
+@contextmanager
+def _response(url: str, *, trusted: bool) -> Iterator[httpx.Response]:
+    if not url.startswith(("http://", "https://")):
+        raise PortalError("only http:// and https:// can be fetched")
+    try:
+        client = CameraClient(url, timeout=_TIMEOUT, private=trusted)
+    except ValueError as error:
+        raise PortalError(f"this URL cannot be fetched: {error}") from None
+    with closing(client), closing(client.get()) as response:
+        try:
+            yield response
+        except httpx.HTTPError as error:
+            raise CaptureError(f"the connection broke ({type(error).__name__})") from None

@@ -1,0 +1,126 @@
+"""Merges an imported list with the stored cameras of that name, keeping manual edits. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from edgesdk.fleet.portal.cameras.addresses import public_name
+from edgesdk.fleet.portal.lists.listed import ListedCamera
+
+__all__ = ["EDITABLE", "ListMerge", "merge"]
+
+EDITABLE = {"name": ("name",), "place": ("place",), "position": ("lat", "lon"), "tags": ("tags",)}
+"""The names in a camera's ``edited`` column, with the columns that each protects."""
+
+_UNKNOWN = "unknown"  # in ``edited``: stored by a release that did not record edits
+
+StoredCamera = Mapping[str, Any]
+"""A row of ``camera`` with its ``uri`` and ``snapshot``."""
+
+
+@dataclass
+class ListMerge:
+    """The changes of an import.
+
+    known: each stored camera that is still listed, with its new values and ``edited`` column.
+    kept: the number of cameras in which an edit prevails over the list.
+    """
+
+    new: list[ListedCamera] = field(default_factory=list)
+    known: list[tuple[StoredCamera, ListedCamera, str]] = field(default_factory=list)
+    gone: list[StoredCamera] = field(default_factory=list)
+    kept: int = 0
+
+    def counts(self) -> dict[str, int]:
+        return {"new": len(self.new), "known": len(self.known), "gone": len(self.gone)}
+
+
+def merge(
+    stored: Sequence[StoredCamera], listed: Sequence[ListedCamera], *, overwrite: bool = False
+) -> ListMerge:
+    """Matches cameras as :func:`_matches` does. With *overwrite*, the list replaces all edits."""
+    matches, gone = _matches(stored, listed)
+    result = ListMerge(gone=gone)
+    for camera, row in zip(listed, matches, strict=True):
+        if row is None:
+            result.new.append(camera)
+            continue
+        edited = [] if overwrite or not row["edited"] else _edits(row, camera)
+        kept = {column: row[column] for name in edited for column in EDITABLE[name]}
+        merged = replace(camera, **kept) if kept else camera
+        result.kept += bool(kept) and merged != camera
+        result.known.append((row, merged, " ".join(edited)))
+    return result
+
+
+def _matches(
+    stored: Sequence[StoredCamera], listed: Sequence[ListedCamera]
+) -> tuple[list[StoredCamera | None], list[StoredCamera]]:
+    """Returns the stored camera for each listed one, and the stored ones that are left.
+
+    Some ids are row numbers, which shift when a row is inserted. Edits, and with the tags access,
+    must not move to another camera then. So an equal address with an equal name outranks the key.
+    """
+    matches: list[StoredCamera | None] = [None] * len(listed)
+    left = {row["source_key"]: row for row in stored}
+
+    def match(find: Callable[[ListedCamera], StoredCamera | None]) -> None:
+        for index, camera in enumerate(listed):
+            if left and matches[index] is None and (row := find(camera)) is not None:
+                matches[index] = left.pop(row["source_key"], None)
+
+    def by_key(camera: ListedCamera) -> StoredCamera | None:
+        return left.get(camera.key)
+
+    match(lambda c: row if (row := by_key(c)) is not None and row["uri"] == c.uri else None)
+    at = {row[name]: row for name in ("snapshot", "uri") for row in left.values() if row[name]}
+    match(lambda c: at[c.uri] if c.uri in at and _is_described_alike(at[c.uri], c) else None)
+    match(by_key)
+    match(lambda c: at.get(c.uri) or at.get(c.snapshot))
+    if left:  # the query of an address may be a timestamp, which is new in each download
+        counts = Counter(_without_query(camera.uri) for camera in listed)
+        counts.update(_without_query(row["uri"]) for row in stored)
+        at = {_without_query(row["uri"]): row for row in left.values()}
+        match(lambda c: at.get(path) if counts[path := _without_query(c.uri)] == 2 else None)
+    return matches, list(left.values())
+
+
+def _is_described_alike(row: StoredCamera, camera: ListedCamera) -> bool:
+    """Compares the names, or the positions if the stored name may not be the list's."""
+    edited = row["edited"].split()
+    if row["name"] == camera.name:
+        return True
+    if {"name", _UNKNOWN}.isdisjoint(edited) and row["name"] != row["source_key"]:
+        return False
+    return "position" in edited or (row["lat"], row["lon"]) == (camera.lat, camera.lon)
+
+
+def _without_query(address: str) -> str:
+    """Drops the query of an image file. That of a script may select the camera."""
+    path = address.partition("?")[0]
+    return path if path.lower().endswith((".jpg", ".jpeg", ".png")) else address
+
+
+def _edits(row: StoredCamera, camera: ListedCamera) -> list[str]:
+    recorded = row["edited"].split()
+    if _UNKNOWN in recorded:
+        recorded += [name for name in EDITABLE if _may_be_edited(name, row, camera)]
+    return [name for name in EDITABLE if name in recorded]
+
+
+def _may_be_edited(name: str, row: StoredCamera, camera: ListedCamera) -> bool:
+    """Guesses, without a record of edits: a value that differs from the list's was edited, unless
+    an import would have left it there for lack of a better one. Empty tags count as an edit,
+    because an admin may have removed them to revoke access."""
+    defaults = {
+        "name": (row["source_key"], public_name("", row["uri"])),
+        "place": ("",),
+        "position": (None,),
+        "tags": (),
+    }
+    columns = EDITABLE[name]
+    differs = any(row[column] != getattr(camera, column) for column in columns)
+    return differs and row[columns[0]] not in defaults[name]

@@ -1,0 +1,124 @@
+"""Camera snapshots, fetched on demand and once a day as a health check."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+from edgesdk.errors import CaptureError, EdgeError, PortalError
+from edgesdk.fleet.portal.cameras.fetch import fetch_picture, with_option
+from edgesdk.fleet.portal.cameras.store import Cameras
+from edgesdk.support.child import Child, ChildFailure, ChildTimeout
+
+__all__ = ["Snapshots"]
+
+_FRESH_S = 60.0
+_KEPT_BYTES = 64 << 20
+_WORKERS = 6
+_VIDEO_S = 15.0
+_PERIOD_S = 1.0
+_A_SECOND = 3  # maximum scheduled health checks per second
+
+
+class Snapshots:
+    """Fetches snapshots, caches them for a minute, and records each camera's health.
+    Thread-safe.
+    """
+
+    def __init__(self, cameras: Cameras) -> None:
+        self._cameras = cameras
+        self._kept: OrderedDict[int, tuple[float, bytes]] = OrderedDict()
+        self._lock = threading.Lock()
+        self._hosts: dict[str, threading.Lock] = {}
+        self._ended = threading.Event()
+        self._videos = threading.Semaphore(2)
+        self._thread = threading.Thread(target=self._look_at_all, name="health", daemon=True)
+
+    def start(self) -> None:
+        """Starts checking each camera once a day, and failed cameras more often."""
+        self._thread.start()
+
+    def close(self) -> None:
+        self._ended.set()
+
+    def picture(self, camera: int) -> bytes:
+        """Returns a JPEG from *camera* that is at most a minute old. May block for seconds.
+
+        Raises PortalError if the camera does not exist or may not be opened, and CaptureError if it
+        delivers no frame.
+        """
+        kept = self._recent(camera)
+        if kept:
+            return kept
+        found = self._cameras.addresses([camera]).get(camera)
+        if found is None:
+            raise PortalError(f"there is no camera {camera}", status=404)
+        uri, snapshot, trusted = found
+        address = snapshot or uri
+        # A camera's web server handles one request at a time.
+        with self._lock:
+            host = self._hosts.setdefault(
+                urlsplit(address).netloc.rpartition("@")[2], threading.Lock()
+            )
+        with host:
+            kept = self._recent(camera)
+            if kept:
+                return kept
+            try:
+                picture = self._fetch(address, trusted=trusted)
+            except EdgeError as error:
+                self._cameras.saw(camera, str(error))
+                raise
+        self._cameras.saw(camera)
+        with self._lock:
+            self._kept[camera] = time.monotonic(), picture
+            while sum(len(data) for _, data in self._kept.values()) > _KEPT_BYTES:
+                self._kept.popitem(last=False)
+        return picture
+
+    def _recent(self, camera: int) -> bytes:
+        with self._lock:
+            at, picture = self._kept.get(camera, (0.0, b""))
+        return picture if time.monotonic() < at + _FRESH_S else b""
+
+    def _fetch(self, address: str, *, trusted: bool) -> bytes:
+        if address.startswith(("http://", "https://")):
+            try:
+                return fetch_picture(address, trusted=trusted)
+            except CaptureError as error:
+                if "not with a JPEG" not in str(error):
+                    raise
+        with self._videos:
+            return _first_frame(address if trusted else with_option(address, "private=0"))
+
+    def _look_at_all(self) -> None:
+        with ThreadPoolExecutor(_WORKERS, thread_name_prefix="health") as pool:
+            while not self._ended.is_set():
+                began = time.monotonic()
+                list(pool.map(self._look_at, self._cameras.due(_A_SECOND)))
+                self._ended.wait(max(0.0, began + _PERIOD_S - time.monotonic()))
+
+    def _look_at(self, camera: int) -> None:
+        if not self._ended.is_set():
+            try:
+                self.picture(camera)
+            except EdgeError:
+                pass  # already recorded
+            except Exception as error:
+                self._cameras.saw(camera, type(error).__name__)
+
+
+def _first_frame(address: str) -> bytes:
+    """Returns a video's first frame as a JPEG. It is decoded in a separate process, because
+    malicious data may crash a decoder.
+    """
+    child = Child("edgesdk.fleet.portal.cameras.first_frame:reply", {"OPENCV_FOR_THREADS_NUM": "1"})
+    try:
+        return child.call(address.encode(), _VIDEO_S)
+    except ChildTimeout:
+        raise CaptureError(f"no frame within {_VIDEO_S:g} s") from None
+    except ChildFailure as failure:
+        raise CaptureError(f"{failure!s:.200}") from None

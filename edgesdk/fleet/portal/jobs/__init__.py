@@ -1,0 +1,1 @@
+"""The portal's jobs: where they run, their progress and their results."""

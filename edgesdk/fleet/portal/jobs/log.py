@@ -1,0 +1,86 @@
+"""Builds a job's log from its records, which arrive wherever the job runs."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from edgesdk.runtime.scripts.sandbox import LAST_OUTPUT
+
+__all__ = ["JobLog", "LogEntry", "last_output"]
+
+_ENTRIES = 200
+_ENTRY_CHARACTERS = 4000
+# A record's reason is a single line, even if it has a traceback.
+_LINE_START = re.compile(r' (?=Traceback \(most|File "|Output before the error:)')
+
+
+class LogEntry(NamedTuple):
+    """Text that a script printed for one frame, or the reason why the frame *failed*."""
+
+    time: datetime
+    camera: str
+    text: str
+    failed: bool
+
+
+def last_output(process_log: str, records: Sequence[Mapping[str, Any]]) -> list[LogEntry]:
+    """Returns what scripts printed after their streams ended, which only the log of the job's
+    process has. A script does not know its camera, so its last frame is looked up in *records*."""
+    lines = [(int(at), text) for at, text in LAST_OUTPUT.findall(process_log) if len(at) < 18]
+    # The time has passed through a float, so it may be off by a microsecond.
+    cameras = {
+        record["captured"]["utc_ns"] // 1000 + error: record["camera"]
+        for error in (-1, 1, 0)
+        for record in records
+    }
+    return [
+        LogEntry(datetime.fromtimestamp(at / 1e6, timezone.utc), cameras.get(at, ""), text, False)
+        for at, text in lines
+    ]
+
+
+class JobLog:
+    """Follows the growing results *file*, and retains its last 200 entries. Thread-safe."""
+
+    def __init__(self, file: Path) -> None:
+        self._file, self._read = file, 0
+        self._entries: deque[LogEntry] = deque(maxlen=_ENTRIES)
+        self._failures: dict[str, str] = {}
+        self._lock = threading.Lock()
+
+    def entries(self) -> list[LogEntry]:
+        """Returns the entries, the oldest first."""
+        with self._lock:
+            with suppress(FileNotFoundError), self._file.open("rb") as lines:
+                lines.seek(self._read)
+                for line in lines:
+                    if not line.endswith(b"\n"):
+                        break
+                    self._read += len(line)
+                    if b'"log"' in line or b'"failed"' in line:
+                        with suppress(msgspec.DecodeError):
+                            self._entries.extend(self._of(msgspec.json.decode(line)))
+            return list(self._entries)
+
+    def _of(self, record: Mapping[str, Any]) -> Iterator[LogEntry]:
+        at = datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
+        camera, reason = record["camera"], record.get("reason") or ""
+        # A script that keeps failing must not push its earlier output out of the log.
+        if record["state"] == "failed" and self._failures.get(camera) != reason:
+            self._failures[camera] = reason
+            text = _LINE_START.sub("\n", reason[-_ENTRY_CHARACTERS:])
+            yield LogEntry(at, camera, text, failed=True)
+        for output in (record["outputs"] or {}).values():
+            printed = output.get("stdout") if isinstance(output, dict) else None
+            if isinstance(printed, dict) and printed.get("type") == "log":
+                text = str(printed.get("text"))[-_ENTRY_CHARACTERS:]
+                yield LogEntry(at, camera, text, failed=False)

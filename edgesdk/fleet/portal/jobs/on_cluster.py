@@ -1,0 +1,310 @@
+"""Runs jobs that do not fit on the portal's machine on the nodes of a cluster.
+
+The nodes open the cameras, run the program and store its results until they are fetched. They
+continue while the portal is down.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.status import MemberStatus
+from edgesdk.cluster.transport.endpoint import request
+from edgesdk.errors import EdgeError, SinkError
+from edgesdk.fleet.control.fleet import FleetController
+from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.control.results import ResultFile, ResultProvider
+from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
+from edgesdk.fleet.portal.programs import Program
+from edgesdk.fleet.providers.existing import ExistingNodes
+from edgesdk.planner.problem import Machine, MachineType, Plan, Problem, Resource, StreamClass
+from edgesdk.support.records import ResultRecord
+
+__all__ = ["ClusterJob", "JobCluster"]
+
+_log = logging.getLogger("edgesdk.fleet.portal")
+
+_PREFIX = "job-"  # of a job's application name on the nodes
+_UNITS = 1_000_000
+_SHARE = 0.8  # of a node's CPU; the rest absorbs bursts from its own cameras
+_LOOK_S = 2.0
+_LAST_S = 10.0
+_CLOSE_S = 3.0
+_ASK_S = {"assign": 30.0, "status": 3.0}  # models are loaded before an assignment is taken
+
+
+class JobCluster:
+    """Runs jobs on the nodes that accept programs (``[node] programs = true``), alongside their own
+    cameras. Thread-safe.
+
+    start: the nodes to contact first. While there are jobs, no other manager may control the nodes.
+    """
+
+    def __init__(self, operator: Credentials, start: Sequence[tuple[str, int]]) -> None:
+        self._operator = operator
+        self._nodes = ExistingNodes(
+            operator, start, lambda member: member.node if member.programs else None
+        )
+        self._jobs: dict[str, ClusterJob] = {}  # those that were added, until they have ended
+        self._fetched: list[str] = []
+        self._results = ResultProvider(self._nodes, self._ask, self._fetched, self._keep)
+        self._fleet: FleetController | None = None
+        self._placed: tuple[object, ...] = ()
+        self._closed, self._wake = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._run, name="cluster jobs", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Leaves the jobs running on the nodes. A restarted portal reattaches to them."""
+        self._closed.set()
+        self._wake.set()
+        if self._thread.is_alive():
+            self._thread.join(_CLOSE_S)  # a node may be loading models
+        self._results.close()
+        for job in self._jobs.values():
+            job.close()
+
+    def room(self) -> dict[str, float]:
+        """Returns how many cores each node has for further jobs."""
+        found = {name: _free(member) for name, member in self._nodes.members.items()}
+        for job in list(self._jobs.values()):
+            for node in job.nodes.values():
+                found[node] = found.get(node, 0.0) - job.need
+        return found
+
+    def check_program(self, address: str) -> None:
+        """Raises ProgramError if the application at *address* cannot be uploaded."""
+        ProgramSender(self._ask).pack([address])
+
+    def add(self, job: ClusterJob) -> None:
+        self._jobs[job.name] = job
+        self._fetched.append(job.name)
+        self._wake.set()
+
+    def look(self) -> None:
+        """Wakes the thread that manages the jobs."""
+        self._wake.set()
+
+    def states(self, job: str) -> dict[str, str]:
+        """Returns the state of the cameras of *job*, by their names there."""
+        return {
+            one.camera.rpartition(".")[2]: one.camera_state
+            for member in self._nodes.members.values()
+            for one in member.streams
+            if one.app == job
+        }
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                self._step(time.monotonic())
+            except EdgeError as error:
+                _log.warning("%s", error)
+            except Exception:
+                _log.exception("cannot manage the jobs on the cluster")
+            self._wake.wait(_LOOK_S)
+            self._wake.clear()
+
+    def _step(self, now: float) -> None:
+        hosts = self._results.hosts()
+        for job in list(self._jobs.values()):
+            job.look(now)
+        wanted = [job for job in self._jobs.values() if not job.over]
+        here = [s.app for member in self._nodes.members.values() for s in member.streams]
+        if not self._jobs and not any(app.startswith(_PREFIX) for app in here):
+            self._fleet, self._placed = None, ()  # others may manage the nodes
+            return
+        if self._fleet is None or self._placed != (*hosts, *wanted):
+            self._place(wanted, now)
+            self._placed = (*hosts, *wanted)
+        assert self._fleet is not None
+        self._fleet.step(now)
+        where = self._fleet.where()
+        for job in wanted:
+            job.nodes = {c: where[at] for c, at in job.streams() if at in where}
+        for job in [job for job in self._jobs.values() if job.over]:
+            for host in hosts.values():
+                self._results.fetch(host, now + _LAST_S)
+            if now > job.over + _LOOK_S:  # frames that were in flight at the end have arrived too
+                self._fetched.remove(job.name)
+                job.end()
+                del self._jobs[job.name]
+
+    def _place(self, jobs: Sequence[ClusterJob], now: float) -> None:
+        """Assigns each camera to the node with the most free CPU, moving as few streams as
+        possible.
+        """
+        members = self._nodes.members
+        room = {name: _free(member) for name, member in members.items()}
+        held: dict[str, Counter[str]] = {name: Counter() for name in room}
+        for job in jobs:
+            for _ in job.cameras if room else ():
+                node = max(room, key=room.__getitem__)
+                room[node] -= job.need
+                held[node][job.name] += 1
+        self._fleet = FleetController(
+            Problem(
+                (Resource("cpu", "cores", _UNITS),),
+                tuple(
+                    StreamClass(job.name, len(job.cameras), (int(job.need * _UNITS),))
+                    for job in jobs
+                ),
+                tuple(
+                    MachineType(name, (_cores(member) * _UNITS,), 0, limit=1)
+                    for name, member in members.items()
+                ),
+            ),
+            [
+                ManagedStream(
+                    job.name,
+                    f"{job.name}.{camera}",
+                    uri,
+                    job.address,
+                    job.fps,
+                    keyframes=job.keyframes,
+                )
+                for job in jobs
+                for camera, uri in job.cameras.items()
+            ],
+            self._results,
+            self._ask,
+            told=_log.info,
+            programs=ProgramSender(self._ask, _log.warning),
+            results=True,
+        )
+        machines = tuple(Machine(name, name, streams) for name, streams in held.items())
+        self._fleet.carry_out(Plan(machines, 0, 0, "feasible"), now)
+
+    def _keep(self, records: Sequence[ResultRecord]) -> None:
+        job = self._jobs.get(records[0].app)
+        if job is None:
+            raise SinkError(f"results of {records[0].app} arrived after the job ended")
+        job.keep(records)
+
+    def _ask(self, address: tuple[str, int], verb: str, body: Any) -> Any:
+        return request(self._operator, address, verb, body, timeout=_ASK_S.get(verb, 6.0))
+
+
+class ClusterJob(JobProcess):
+    """A job that runs on the nodes of *cluster* and stores its results in a local folder.
+
+    need: cores per camera.
+    """
+
+    def __init__(self, folder: Path, cluster: JobCluster, need: float) -> None:
+        super().__init__(folder)
+        self.name = f"{_PREFIX}{folder.name}"
+        self.need = need
+        self.address, self.program, self.fps = "", "", 0.0
+        self.keyframes = False
+        self.cameras: Mapping[str, str] = {}
+        self.nodes: Mapping[str, str] = {}
+        """The node of each camera, by its name."""
+        self.over = 0.0
+        """The monotonic time at which the job ended; 0 while it runs."""
+        self._cluster = cluster
+        self._seconds = self._until = 0.0
+        self._states: dict[str, str] = {}
+        self._file: ResultFile | None = None
+
+    def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
+        self._copy_script(program)
+        script = program.script is not None
+        self.address = f"{self.folder}/{program.address}" if script else program.address
+        self._cluster.check_program(self.address)
+        self.program, self.fps, self.keyframes = program.name, fps, self._samples_keyframes()
+        self.cameras = {f"c{camera}": uri for camera, uri in cameras.items()}
+
+    def start(self, seconds: float) -> None:
+        self._seconds = max(1.0, seconds)
+        self._file = ResultFile(self.results)
+        self._cluster.add(self)
+
+    def look(self, now: float) -> None:
+        """Starts the job's timer at the first result, and ends the job when it expires."""
+        if not self._until and self.result_bytes():
+            self._until = now + self._seconds
+        if self._until and now >= self._until and not self.over:
+            self.over = now
+        self._states = self._cluster.states(self.name) or self._states
+
+    def streams(self) -> list[tuple[str, str]]:
+        """Returns each camera with its stream name in the fleet."""
+        return [(camera, f"{self.name}/{self.name}.{camera}") for camera in self.cameras]
+
+    def keep(self, found: Sequence[ResultRecord]) -> None:
+        """Stores records in the same form as a local job's. Raises SinkError."""
+        if self._file is None:
+            raise SinkError(f"{self.name} no longer accepts results")
+        own = [
+            msgspec.structs.replace(one, app=self.program, camera=one.camera.rpartition(".")[2])
+            for one in found
+        ]
+        self._file.keep(own)
+
+    def running(self) -> bool:
+        return self._file is not None
+
+    def stop(self, *, force: bool = False) -> None:
+        self.over = self.over or time.monotonic()
+        self._cluster.look()
+
+    def usage(self) -> Usage | None:
+        return None  # usage on other machines does not predict local usage
+
+    def outcome(self) -> str | None:
+        return "" if self._summary.exists() else None
+
+    def seen(self, *, running: bool) -> dict[str, dict[str, Any]]:
+        if running:
+            return self._seen()
+        with suppress(OSError, msgspec.DecodeError):
+            return dict(msgspec.json.decode(self._summary.read_bytes()))
+        return {}
+
+    def close(self) -> None:
+        """Stops storing results until the job is started again."""
+        if self._file is not None:
+            self._file.close()
+        self._file = None
+
+    def end(self) -> None:
+        """Notes that all its results are here."""
+        self._summary.write_bytes(msgspec.json.encode(self._seen()))
+        self.close()
+
+    def _seen(self) -> dict[str, dict[str, Any]]:
+        frames = self.frame_counter.frames()  # a node that is lost takes its own counts with it
+        states = {camera: self._states.get(camera, "starting") for camera in self.cameras}
+        return {
+            camera: {
+                "state": state,
+                "reason": "its node receives no frames from it" if state == "reconnecting" else "",
+                "frames": frames.get(camera, {}),
+            }
+            for camera, state in states.items()
+        }
+
+
+def _cores(member: MemberStatus) -> int:
+    return member.machine.cores if member.machine else 1
+
+
+def _free(member: MemberStatus) -> float:
+    """Returns the cores that a node has free for jobs, after its own cameras."""
+    own = sum(not one.app.startswith(_PREFIX) for one in member.streams)
+    used = member.machine.cpu_seconds / max(1.0, member.seconds) if member.machine else 0.0
+    return _SHARE * _cores(member) - used * own / max(1, len(member.streams))

@@ -1,0 +1,112 @@
+"""Jobs on machines of their own: cloud instances or Kubernetes pods.
+
+Each job has its own ``edgesdk manage`` process, which launches the instances, collects the results
+and terminates the instances at the end, even if the portal is not running.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.fleet.control.budget import Account
+from edgesdk.fleet.control.fleet import ManageDocument
+from edgesdk.fleet.portal.jobs.estimate import Need, plan_text
+from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
+from edgesdk.fleet.portal.programs import Program
+from edgesdk.support.files import write_atomically
+
+__all__ = ["Rental", "RentedJob"]
+
+_AGAIN_S = 20.0
+
+
+@dataclass(frozen=True)
+class Rental:
+    """The provider's settings for jobs.
+
+    machines: the ``[machines.NAME]`` tables of a plan file.
+    options: the provider options for ``edgesdk manage``.
+    usd: the budget for all jobs in 30 days.
+    """
+
+    machines: str
+    options: Sequence[str]
+    usd: float
+
+
+class RentedJob(JobProcess):
+    """Runs a job on its own machines.
+
+    rental: None if the portal no longer launches instances; started jobs continue.
+    need: the program's resource usage.
+    usd: the job's budget.
+    """
+
+    def __init__(self, folder: Path, rental: Rental | None, need: Need, usd: float) -> None:
+        super().__init__(folder)
+        self._rental, self._need, self._usd = rental, need, usd
+        self._plan, self._options = folder / "plan.toml", folder / "manage.json"
+        self._began, self._ends = float("-inf"), False
+
+    def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
+        """Writes the plan and the machines' certificate authority, once."""
+        if self._plan.exists() or self._rental is None:
+            return
+        self._copy_script(program)
+        authority = Authority.create(self.folder / "cluster", f"job-{self.folder.name}")
+        options = [*self._rental.options, "--cluster-dir", str(authority.folder)]
+        options += ["--bundle", str(authority.operator_bundle)]
+        self._options.write_text(json.dumps(options))
+        named = {f"c{camera}": uri for camera, uri in cameras.items()}
+        streams = plan_text(self._need, len(named), fps, program.name, program.address, named)
+        text = f"{self._rental.machines}\n{streams}"
+        write_atomically(self._plan, text.encode(), mode=0o600)  # it has passwords
+
+    def command(self, seconds: float) -> list[str]:
+        self._began, self._ends = time.monotonic(), seconds <= 0
+        return [
+            *("manage", self._plan.name, "--apply", "--json", "--folder", str(self.folder)),
+            *("--budget", f"{self._usd:.4f}", "--duration", f"{max(0.0, seconds):.1f}"),
+            *json.loads(self._options.read_bytes()),
+        ]
+
+    def stop(self, *, force: bool = False) -> None:
+        """Asks the manager to terminate the instances and exit. Never kills it, even with
+        *force*.
+        """
+        if not self._ends:
+            super().stop()
+
+    def owes(self) -> bool:
+        return self._plan.exists() and (self.outcome() is None or bool(self._account().machines))
+
+    def running(self) -> bool:
+        """Returns whether the manager is running, or has just failed and is waiting for a
+        restart.
+        """
+        early = time.monotonic() < self._began + _AGAIN_S
+        return super().running() or (early and bool(self.outcome()) and self.owes())
+
+    def spent(self) -> float | None:
+        return self._account().committed(time.monotonic())
+
+    def usage(self) -> Usage | None:
+        return None  # usage on other machines does not predict local usage
+
+    def outcome(self) -> str | None:
+        found = self._ended(ManageDocument)
+        return found if found is None or isinstance(found, str) else "" if found.released else None
+
+    def seen(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
+        state = "streaming" if running else "ended"
+        found = self.frame_counter.frames()
+        return {camera: {"state": state, "frames": frames} for camera, frames in found.items()}
+
+    def _account(self) -> Account:
+        return Account(self.folder / "account.json", 0.0)

@@ -1,0 +1,214 @@
+"""Runs a job as an ``edgesdk run`` process in its own directory.
+
+The process outlives the portal, and a restarted portal adopts it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+import httpx
+import msgspec
+
+from edgesdk.config import (
+    ApplicationConfig,
+    CameraConfig,
+    Config,
+    ListenAddress,
+    NodeConfig,
+    WebConfig,
+)
+from edgesdk.fleet.portal.jobs.log import JobLog
+from edgesdk.fleet.portal.jobs.results import FrameCounter
+from edgesdk.fleet.portal.programs import Program
+from edgesdk.inference.host import cpu_seconds, proportional_bytes
+from edgesdk.node.host.process import NodeProcess
+from edgesdk.runtime.scripts.sandbox import KEEP_OUTPUT
+from edgesdk.support.records import ErrorDocument, RunSummary
+from edgesdk.support.web.tokens import TOKEN_FILE, read_token
+
+__all__ = ["JobProcess", "Usage"]
+
+_LOG_END = 4000
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """A job's usage so far, in core-seconds and GB, for the main process and for its capture
+    workers.
+
+    readers: the number of capture workers.
+    frames: the number of frames processed.
+    """
+
+    cpu: float
+    memory: float
+    readers_cpu: float
+    readers_memory: float
+    readers: int
+    frames: int
+
+
+class JobProcess:
+    """Runs one job in *folder*. Not thread-safe."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.results = folder / "results.jsonl"
+        self._process = NodeProcess(folder)
+        self._summary = self._process.summary
+        self.frame_counter = FrameCounter(self.results)
+        self.log = JobLog(self.results)
+
+    def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
+        """Writes the configuration. *cameras*: URIs (with passwords) by id."""
+        self._copy_script(program)
+        app = ApplicationConfig(app=program.address, fps=fps, keyframes=self._samples_keyframes())
+        self._process.configure(
+            Config(
+                node=NodeConfig(name=f"job-{self.folder.name}", state="state"),
+                # The portal's accounts decide who sees these cameras.
+                web=WebConfig(listen=ListenAddress("127.0.0.1:0"), require_token=True),
+                apps={program.name: app},
+                cameras={f"c{camera}": CameraConfig(uri=uri) for camera, uri in cameras.items()},
+            )
+        )
+
+    def command(self, seconds: float) -> list[str]:
+        """Returns the command of ``edgesdk`` that does the job for *seconds*."""
+        words = ["run", "--config", self._process.config.name, "--out", self.results.name]
+        return [*words, "--duration", f"{seconds:.1f}", "--json"]
+
+    def start(self, seconds: float) -> None:
+        """Starts the process, which ends by itself after *seconds* of analysis."""
+        self._process.start(self.command(seconds), outlives=True)
+
+    def _samples_keyframes(self) -> bool:
+        """Marks a new job as sampling keyframes, and returns whether this job does. One that an
+        earlier release began has no marker, and so keeps its operator ids."""
+        marker = self.folder / "keyframes"
+        if not (self._process.config.exists() or self.results.exists()):
+            marker.touch()
+        return marker.exists()
+
+    def _copy_script(self, program: Program) -> None:
+        """Makes the folder. A script that is uploaded later does not change the job."""
+        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy = self.folder / "script.py"
+        if program.script is not None and not copy.exists():
+            # At the end, so that tracebacks keep the author's line numbers.
+            copy.write_bytes(b"\n".join([program.script.read_bytes(), KEEP_OUTPUT, b""]))
+
+    def running(self) -> bool:
+        return self._process.pid is not None
+
+    def pids(self) -> Sequence[int]:
+        """Returns the job's processes, the main process first."""
+        return self._process.pids()
+
+    def stop(self, *, force: bool = False) -> None:
+        """Sends SIGTERM to the main process once. With *force*, kills it and all its children."""
+        if force:
+            self._process.kill()
+        else:
+            self._process.terminate()
+
+    def usage(self) -> Usage | None:
+        """Returns what the processes have used so far; None where none runs."""
+        running = self.pids()
+        if not running:
+            return None
+        cpu = [cpu_seconds(pid) for pid in running]
+        memory = [proportional_bytes(pid) / 1e9 for pid in running]
+        counts = self.frame_counter.frames().values()
+        frames = sum(sum(ends.values()) - ends.get("dropped", 0) for ends in counts)
+        return Usage(cpu[0], memory[0], sum(cpu[1:]), sum(memory[1:]), len(cpu) - 1, frames)
+
+    def owes(self) -> bool:
+        """Returns whether the job's instances may still be billed although no process manages them.
+        The job is then restarted so that it terminates them.
+        """
+        return False
+
+    def spent(self) -> float | None:
+        """Returns the cost of the job's instances in USD; None if it used none."""
+        return None
+
+    def outcome(self) -> str | None:
+        """Returns the error of a failed run, an empty string on success, or None if it was
+        killed.
+        """
+        found = self._ended(RunSummary)
+        return "" if isinstance(found, RunSummary) else found
+
+    def seen(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
+        """Returns the job's cameras: state, reason, and how their frames ended."""
+        # Frames from before a restart are only in the file; overrun frames are not in it.
+        counted = self.frame_counter.frames()
+        unseen = {name: {"frames": frames} for name, frames in counted.items()}
+        if running and (page := self.page()):
+            token = read_token(self.folder / "state" / TOKEN_FILE)
+            headers = {"Authorization": f"Bearer {token}"} if token else {}
+            try:
+                answer = httpx.get(f"{page}/cameras", headers=headers, timeout=2, trust_env=False)
+                answer.raise_for_status()
+                document = msgspec.json.decode(answer.content)
+            except (httpx.HTTPError, msgspec.DecodeError):
+                return unseen
+            return {
+                name: _one(
+                    now["camera"], next(iter(now["applications"].values()), None), counted.get(name)
+                )
+                for name, now in document["cameras"].items()
+            }
+        summary = None if running else self._ended(RunSummary)
+        if not isinstance(summary, RunSummary):
+            return unseen
+        found = msgspec.to_builtins(summary)
+        # A job runs one application.
+        results: dict[str, Any] = next(iter(found["applications"].values()), {"cameras": {}})[
+            "cameras"
+        ]
+        return {
+            name: _one(now, results.get(name), counted.get(name))
+            for name, now in found["cameras"].items()
+        }
+
+    def _ended(self, kind: type[T]) -> T | str | None:
+        """Returns the document that the process left, or why it failed; None where it was
+        killed."""
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            text = self._summary.read_bytes().strip().rpartition(b"\n")[2]
+            if b'"error"' in text[:40]:
+                return msgspec.json.decode(text, type=ErrorDocument).error.message
+            return msgspec.json.decode(text, type=kind, strict=False)
+        return None
+
+    def result_bytes(self) -> int:
+        """Returns the size of the results so far."""
+        with contextlib.suppress(OSError):
+            return self.results.stat().st_size
+        return 0
+
+    def page(self) -> str:
+        """Returns the URL of the running node's web UI; empty if there is none."""
+        return self._process.url or ""
+
+    def last_words(self, most: int = _LOG_END) -> str:
+        """Returns the end of the log, which may contain camera addresses."""
+        return self._process.log_end(most)
+
+
+def _one(
+    camera: Mapping[str, Any],
+    results: Mapping[str, Any] | None,
+    counted: Mapping[str, int] | None,
+) -> dict[str, Any]:
+    frames = Counter(results["frames"] if results else {}) | Counter(counted)
+    return {"state": camera["state"], "reason": camera["reason"], "frames": frames}

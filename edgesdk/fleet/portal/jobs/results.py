@@ -1,0 +1,300 @@
+"""Exports a job's results as CSV, JSON Lines or a ZIP archive of images."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import io
+import itertools
+import re
+import threading
+import zipfile
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from edgesdk.support.spreadsheet import csv_chunks
+
+__all__ = [
+    "FrameCounter",
+    "Names",
+    "course",
+    "failures",
+    "newest",
+    "numbers_of",
+    "picture_bytes",
+    "pictures_of",
+    "pictures_zip",
+    "recent",
+    "results_csv",
+    "results_jsonl",
+]
+
+Names = Mapping[str, Mapping[str, Any]]
+"""Each camera's ``id``, ``name``, ``lat`` and ``lon``, by its name in the records."""
+
+_TAIL = 1 << 20
+_MOST_COLUMNS = 1000
+_PIECE = 256 << 10
+
+
+def records(file: Path, begin: int = 0) -> Iterator[dict[str, Any]]:
+    """Yields the records in *file* from byte *begin* on; a line that is cut off is left out."""
+    decode = msgspec.json.Decoder().decode
+    try:
+        with file.open("rb") as lines:
+            if begin:
+                lines.seek(begin)
+                lines.readline()
+            for line in lines:
+                if line.endswith(b"\n"):
+                    try:
+                        yield decode(line)
+                    except msgspec.DecodeError:
+                        continue  # a crash of the machine may leave half a line
+    except FileNotFoundError:
+        return
+
+
+class FrameCounter:
+    """Counts frames by final state in the growing *file*. Thread-safe."""
+
+    def __init__(self, file: Path) -> None:
+        self._file, self._read = file, 0
+        self._counts: dict[str, Counter[str]] = {}
+        self._lock = threading.Lock()
+
+    def frames(self) -> dict[str, dict[str, int]]:
+        """Returns the frame counts by camera and state."""
+        with self._lock, suppress(FileNotFoundError), self._file.open("rb") as lines:
+            lines.seek(self._read)
+            for line in lines:
+                if not line.endswith(b"\n"):
+                    break
+                self._read += len(line)
+                with suppress(msgspec.DecodeError):
+                    one = _END.decode(line)
+                    self._counts.setdefault(one.camera, Counter())[one.state] += 1
+        return {camera: dict(counts) for camera, counts in self._counts.items()}
+
+
+class _End(msgspec.Struct):
+    camera: str
+    state: str
+
+
+_END = msgspec.json.Decoder(_End)
+
+
+def newest(file: Path) -> list[dict[str, Any]]:
+    """Returns the last records, up to a megabyte of them."""
+    size = file.stat().st_size if file.exists() else 0
+    return list(records(file, max(0, size - _TAIL)))
+
+
+def recent(file: Path) -> list[dict[str, Any]]:
+    """Returns the last records that have outputs, up to a megabyte of records."""
+    return [record for record in newest(file) if record["outputs"]]
+
+
+def failures(some: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Returns the error for each camera whose last frame failed in the program."""
+    last = {record["camera"]: record for record in some if record["state"] != "dropped"}
+    failed = {camera: one for camera, one in last.items() if one["state"] == "failed"}
+    return {camera: str(one["reason"]) for camera, one in failed.items()}
+
+
+def course(some: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
+    """Returns the time series of the first numeric output: ``name``, ``seconds`` and ``values``,
+    which are the means of up to 60 equal intervals.
+    """
+    name = next((key for record in some for key, value in _figures(record).items()), None)
+    points = [
+        (r["captured"]["utc_ns"] / 1e9, _figures(r)[name]) for r in some if name in _figures(r)
+    ]
+    if name is None or len(points) < 2:
+        return None
+    begin, end = min(at for at, _ in points), max(at for at, _ in points)
+    parts = max(1, min(60, len(points) // 2))
+    sums = [[0.0, 0] for _ in range(parts)]
+    for at, value in points:
+        one = sums[min(parts - 1, int((at - begin) / (end - begin or 1) * parts))]
+        one[0], one[1] = one[0] + value, one[1] + 1
+    values = [round(total / count, 4) for total, count in sums if count]
+    return {"name": name, "seconds": end - begin, "values": values}
+
+
+def _figures(record: Mapping[str, Any]) -> dict[str, float]:
+    return {k: v for k, v in _numbers(record["outputs"]).items() if isinstance(v, (int, float))}
+
+
+def _filtered(file: Path, reasons: Callable[[str], str]) -> Iterator[dict[str, Any]]:
+    for record in records(file):
+        yield {**record, "reason": reasons(record["reason"])} if record.get("reason") else record
+
+
+def results_jsonl(
+    file: Path, names: Names, reasons: Callable[[str], str] = str, *, stored_paths: bool = False
+) -> Iterator[bytes]:
+    """Yields the records with their camera's display name and id, and with each image's path in
+    :func:`pictures_zip` as its ``file``, unless *stored_paths* is set. *reasons* filters the reason
+    of each, which may name the camera's address."""
+    encode = msgspec.json.Encoder().encode_lines
+    some = []
+    for record in _filtered(file, reasons):
+        known = names.get(record["camera"], {})
+        for name, picture in () if stored_paths else _pictures(record["outputs"]):
+            if picture.get("file"):
+                picture["file"] = _archive_path(record, name, names)
+        some.append({**record, "camera": known.get("name"), "camera_id": known.get("id")})
+        if len(some) == 200:
+            yield encode(some)
+            some.clear()
+    yield encode(some)
+
+
+def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -> Iterator[bytes]:
+    """Yields a CSV table with one row per record and one column per number or string in the
+    outputs, up to 1,000 columns. *reasons*: as for :func:`results_jsonl`.
+    """
+    columns: dict[str, None] = {}
+    for record in records(file):
+        columns.update(dict.fromkeys(_numbers(record["outputs"])))
+        if len(columns) > _MOST_COLUMNS:  # a script may give each value a name of its own
+            columns = dict.fromkeys(itertools.islice(columns, _MOST_COLUMNS))
+            break
+
+    def rows() -> Iterator[list[Any]]:
+        for record in _filtered(file, reasons):
+            known = names.get(record["camera"], {})
+            values = _numbers(record["outputs"])
+            yield [
+                *(known.get(key) for key in ("id", "name", "lat", "lon")),
+                _time(record).isoformat(timespec="milliseconds"),
+                *(record["state"], record["reason"]),
+                *(values.get(column) for column in columns),
+            ]
+
+    known_columns = ("camera_id", "camera", "latitude", "longitude", "time", "state", "reason")
+    yield from csv_chunks([*known_columns, *columns], rows())
+
+
+def pictures_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Iterator[bytes]:
+    """Streams a ZIP archive of all images, named ``CAMERA/TIME-OUTPUT.jpg``. With *stored_paths*,
+    each is also under the path that its stored record has as ``file``."""
+    out = _Pieces()
+    with zipfile.ZipFile(out, "w", zipfile.ZIP_STORED) as archive:
+        for record in records(file):
+            at = _time(record)
+            for name, picture in _pictures(record["outputs"]):
+                data = picture_bytes(file, picture)
+                if data is None:
+                    continue
+                paths = [_archive_path(record, name, names)]
+                if stored_paths and _stays_inside(stored := str(picture.get("file") or "")):
+                    paths.append(stored)
+                for path in paths:
+                    if path not in archive.NameToInfo:
+                        archive.writestr(zipfile.ZipInfo(path, at.timetuple()[:6]), data)
+                if out.size > _PIECE:
+                    yield out.take()
+    yield out.take()
+
+
+def _stays_inside(path: str) -> bool:
+    """A script can put any path into a record, and it must not escape when unpacked."""
+    return path[:1] not in ("", "/") and "\\" not in path and ".." not in path.split("/")
+
+
+def _archive_path(record: Mapping[str, Any], name: str, names: Names) -> str:
+    """Returns ``CAMERA/TIME-NAME.jpg`` for the image *name* of *record*."""
+    known = names.get(record["camera"], {})
+    clock = _time(record).strftime("%Y%m%dT%H%M%S.%f")[:-3]
+    return f"{_file_name(str(known.get('name')))}_{known.get('id')}/{clock}-{_file_name(name)}.jpg"
+
+
+def picture_bytes(results: Path, picture: Mapping[str, Any]) -> bytes | None:
+    """Returns the JPEG that a record in *results* references or embeds; None if it is missing."""
+    name = picture.get("file")
+    try:
+        if name is None:
+            return base64.b64decode(str(picture.get("jpeg") or "")) or None
+        path = (results.parent / str(name)).resolve()
+        if not path.is_relative_to(results.with_suffix(".pictures").resolve()):
+            return None  # a script controls the path, and nearby files contain passwords
+        return path.read_bytes()
+    except (OSError, ValueError, binascii.Error):
+        return None
+
+
+def _pictures(value: Any, name: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields the name and value of each image in a record's outputs."""
+    if isinstance(value, dict):
+        if value.get("type") == "picture":
+            yield name or "picture", value
+        else:
+            for key, inner in value.items():
+                yield from _pictures(inner, key)
+
+
+def _numbers(outputs: Any, name: str = "") -> dict[str, Any]:
+    """Returns the numbers and texts in a record's outputs; of detections, how many there are."""
+    if not isinstance(outputs, dict):
+        return {name or "value": outputs} if isinstance(outputs, (int, float, str)) else {}
+    if outputs.get("type") in ("picture", "log"):
+        return {}
+    if isinstance(outputs.get("items"), list):
+        return {name: len(outputs["items"])}
+    found: dict[str, Any] = {}
+    for key, value in outputs.items():
+        if key != "type":
+            # The default name of a single output, "output", adds no information.
+            inner = key if name in ("", "output") else f"{name}.{key}"
+            found.update(_numbers(value, inner))
+    return found
+
+
+def numbers_of(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the numbers and texts of one record, as the table has them."""
+    return _numbers(record["outputs"])
+
+
+def pictures_of(record: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    """Returns the images of one record by name."""
+    return dict(_pictures(record["outputs"]))
+
+
+def _file_name(text: str) -> str:
+    return re.sub(r"[^\w.-]+", "_", text)[:60].strip(".") or "_"
+
+
+def _time(record: Mapping[str, Any]) -> datetime:
+    return datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
+
+
+class _Pieces(io.RawIOBase):
+    """A write buffer that is drained in pieces. It is not seekable, so zipfile streams."""
+
+    def __init__(self) -> None:
+        self._held: list[bytes] = []
+        self.size = 0
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        piece = bytes(data)
+        self._held.append(piece)
+        self.size += len(piece)
+        return len(piece)
+
+    def take(self) -> bytes:
+        taken = b"".join(self._held)
+        self._held.clear()
+        self.size = 0
+        return taken

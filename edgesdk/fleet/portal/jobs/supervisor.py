@@ -1,0 +1,460 @@
+"""Jobs: their database rows and the thread that supervises their processes.
+
+The row is the source of truth. After a portal restart, the thread finds each job's process or
+outcome, or restarts the job for its remaining time.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+import sqlite3
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.accounts import User
+from edgesdk.fleet.portal.cameras.errors import without_addresses
+from edgesdk.fleet.portal.cameras.fetch import with_option
+from edgesdk.fleet.portal.cameras.store import Cameras
+from edgesdk.fleet.portal.database import Database
+from edgesdk.fleet.portal.jobs.estimate import JobEstimate, Need, assumed, estimate, listed_machines
+from edgesdk.fleet.portal.jobs.on_cluster import ClusterJob, JobCluster
+from edgesdk.fleet.portal.jobs.on_launched_machines import Rental, RentedJob
+from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
+from edgesdk.fleet.portal.jobs.results import failures, newest
+from edgesdk.fleet.portal.jobs.rows import ACTIVE, KEPT_S, described
+from edgesdk.fleet.portal.programs import Programs
+from edgesdk.inference.host import memory_bytes
+from edgesdk.planner.prices import builtin_prices
+from edgesdk.support.redaction import redact
+
+__all__ = ["ACTIVE", "Jobs", "NewJob", "described"]
+
+_log = logging.getLogger("edgesdk.fleet.portal")
+
+TRIAL_S = 20.0
+_LOOK_S = 0.5
+_STARTS = 5
+_MEASURE_S = 6.0
+_FORCE_S = 15.0
+_VAIN_S = 1800.0  # instances are terminated after this long without a result
+_FREE = 0.05  # of the disk
+_SNAPSHOT_FPS = 1.0  # up to this rate, poll the snapshot URL if the camera has one
+
+
+class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A job request: *fps* frames per second from each camera, for *seconds*.
+
+    trial: run on the first camera only, for 20 s.
+    """
+
+    program: str
+    cameras: list[int]
+    fps: float
+    seconds: float
+    trial: bool = False
+
+
+class Jobs:
+    """Starts, supervises and stops jobs, each in its own directory under *folder*. Thread-safe.
+
+    A job runs locally if it fits, otherwise on the nodes of *cluster*, and otherwise on instances
+    launched through *rental*.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        cameras: Cameras,
+        programs: Programs,
+        folder: Path,
+        cluster: JobCluster | None = None,
+        rental: Rental | None = None,
+    ) -> None:
+        self._database = database
+        self._cameras = cameras
+        self._programs = programs
+        self._folder = folder
+        self._cluster = cluster
+        self._rental = rental
+        prices = builtin_prices()
+        self._machines = listed_machines(prices) if rental is None else rental.machines
+        self._prices = f"{prices.source}, {prices.date}" if rental is None else ""
+        self._processes: dict[int, JobProcess] = {}
+        self._measured: dict[int, tuple[float, float, Usage | None]] = {}
+        self._lock = threading.Lock()
+        self._adding = threading.Lock()
+        self._ended = threading.Event()
+        self._wake = threading.Event()
+        self._thread = threading.Thread(target=self._look_after, name="jobs", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self, *, end_jobs: bool = False) -> None:
+        """Stops the supervisor thread. Jobs keep running unless *end_jobs* is true."""
+        self._ended.set()
+        self._wake.set()
+        if self._thread.is_alive():
+            self._thread.join()
+        if end_jobs:
+            running = [self.process(row["id"]) for row in self._active()]
+            for process in running:
+                process.stop()
+            end = time.monotonic() + 5
+            while any(p.running() for p in running) and time.monotonic() < end:
+                time.sleep(0.05)
+            for process in running:
+                process.stop(force=True)
+        if self._cluster is not None:
+            self._cluster.close()
+
+    def estimate(self, wanted: NewJob) -> JobEstimate:
+        """Estimates a job's usage and cost. Raises PortalError for an invalid job."""
+        self._check(wanted)
+        busy = sum(self._busy(row) for row in self._active())
+        need = self._need(wanted.program)
+        return estimate(
+            need or assumed(wanted.program),
+            measured=need is not None,
+            cameras=1 if wanted.trial else len(wanted.cameras),
+            fps=wanted.fps,
+            seconds=TRIAL_S if wanted.trial else wanted.seconds,
+            busy=busy,
+            memory=memory_bytes() / 1e9,
+            nodes={} if self._cluster is None or wanted.trial else self._cluster.room(),
+            machines=self._machines,
+            rents=self._rental is not None and not wanted.trial,
+            prices=self._prices,
+        )
+
+    def add(self, wanted: NewJob, user: User) -> int:
+        """Starts a job and returns its id. Raises PortalError if it exceeds a limit or fits
+        nowhere.
+        """
+        with self._adding:  # so that concurrent requests cannot exceed the limits together
+            return self._add(wanted, user, self.estimate(wanted))
+
+    def _add(self, wanted: NewJob, user: User, found: JobEstimate) -> int:
+        cameras = sorted(set(wanted.cameras[:1] if wanted.trial else wanted.cameras))
+        active = sum(
+            len(json.loads(row["cameras"])) for row in self._active() if row["user"] == user.id
+        )
+        if len(cameras) + active > user.most_cameras and not user.may("admin"):
+            raise PortalError(
+                f"{len(cameras)} cameras requested and {active} running: this account may use "
+                f"{user.most_cameras} at once",
+                status=403,
+            )
+        price = found.usd or 0.0
+        if user.most_usd is not None and price > (
+            left := user.most_usd - self._cost("user = ?", user.id)
+        ):
+            raise PortalError(
+                f"this job counts as ${price:.2f}, its cost on cloud instances: "
+                f"${max(0.0, left):.2f} are left for this account",
+                status=403,
+            )
+        if found.place == "rented" and self._rental is not None:
+            left = self._rental.usd - self._cost("rented_usd IS NOT NULL")
+            if price > left:
+                raise PortalError(
+                    f"this job needs cloud instances for ${price:.2f}: ${max(0.0, left):.2f} are "
+                    "left of the portal's 30-day budget",
+                    status=409,
+                )
+        if found.place == "nowhere" and not wanted.trial:
+            nodes = (
+                "" if self._cluster is None else f", {found.node_cores:g} on the cluster's nodes"
+            )
+            raise PortalError(
+                f"there is not enough capacity: the job needs {found.cores:g} cores, and "
+                f"{found.free_cores:g} are free on this machine{nodes}. Choose fewer cameras or "
+                "a lower frame rate",
+                status=409,
+            )
+        with self._database.write() as rows:  # so that no camera is deleted meanwhile
+            missing = set(cameras) - self._cameras.addresses(cameras).keys()
+            if missing:
+                raise PortalError(f"there is no camera {min(missing)}", status=404)
+            done = rows.execute(
+                "INSERT INTO job (user, program, fps, seconds, cameras, trial, state, created, "
+                "on_nodes, usd_per_hour, rented_usd) "
+                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?)",
+                [
+                    *(user.id, wanted.program, wanted.fps),
+                    *(TRIAL_S if wanted.trial else wanted.seconds, json.dumps(cameras)),
+                    *(wanted.trial, time.time()),
+                    *(found.place == "nodes", found.usd_per_hour or 0.0),
+                    price if found.place == "rented" else None,
+                ],
+            )
+        self._wake.set()
+        return done.lastrowid or 0
+
+    def stop(self, job: int) -> None:
+        """Requests that a job stops. Its results are retained."""
+        with self._database.write() as rows:
+            rows.execute(
+                "UPDATE job SET state = 'stopping', ended = ? WHERE id = ? "
+                "AND state IN ('starting', 'running')",
+                [time.time(), job],
+            )
+        self._wake.set()
+
+    def delete(self, job: int) -> None:
+        """Hides a job and deletes its files. A running one is stopped first, in the background.
+        Its cost still counts towards the spending limits.
+        """
+        with self._database.write() as rows:
+            rows.execute("UPDATE job SET hidden = 1 WHERE id = ?", [job])
+            self.stop(job)
+        self._forget()
+
+    def row(self, job: int) -> sqlite3.Row:
+        """Returns the row of *job*. Raises PortalError where there is none."""
+        query = (
+            "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user WHERE job.id = ?"
+        )
+        found: sqlite3.Row | None = self._database.read.execute(query, [job]).fetchone()
+        if found is None:
+            raise PortalError(f"there is no job {job}", status=404)
+        return found
+
+    def listed(self, cameras: Cameras, *, admin: bool = False) -> list[dict[str, Any]]:
+        """Describes the latest 200 jobs, except those on cameras that *cameras* hides.
+
+        admin: include the details of camera errors.
+        """
+        rows = self._database.read.execute(
+            "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
+            "WHERE NOT hidden ORDER BY job.id DESC LIMIT 200"
+        )
+        return [
+            {**described(row), "reason": cameras.reasons(ids, admin=admin)(row["reason"])}
+            for row in rows.fetchall()
+            if cameras.has(ids := json.loads(row["cameras"]))
+        ]
+
+    def process(self, job: int) -> JobProcess:
+        """Returns the local process or remote proxy of *job*, whether or not it is running."""
+        with self._lock:
+            if job not in self._processes:
+                folder, row = self._folder / str(job), self.row(job)
+                need = self._need(row["program"]) or assumed(row["program"])
+                self._processes[job] = JobProcess(folder)
+                if row["rented_usd"] is not None:
+                    self._processes[job] = RentedJob(folder, self._rental, need, row["rented_usd"])
+                elif row["on_nodes"] and self._cluster is not None:
+                    self._processes[job] = ClusterJob(folder, self._cluster, need.cpu(row["fps"]))
+            return self._processes[job]
+
+    def _cost(self, which: str, *values: object) -> float:
+        """Returns the past and committed cost of the last 30 days' jobs that match the SQL *which*.
+        Jobs that used no instances count at cloud prices.
+        """
+        (found,) = self._database.read.execute(
+            "SELECT total(coalesce(rented_usd, "
+            "usd_per_hour * min(seconds, coalesce(ended - created, seconds)) / 3600)) "
+            f"FROM job WHERE {which} AND created > ?",
+            [*values, time.time() - KEPT_S],
+        ).fetchone()
+        return float(found)
+
+    def _check(self, wanted: NewJob) -> None:
+        self._programs.named(wanted.program)
+        if not wanted.cameras:
+            raise PortalError("choose a camera first")
+        if not 0.001 <= wanted.fps <= 30:
+            raise PortalError(f"{wanted.fps:g} frames per second: expected 0.001 to 30")
+        if not 1 <= wanted.seconds <= 366 * 86400:
+            raise PortalError(f"a job of {wanted.seconds:g} s: expected 1 s to a year")
+
+    def _active(self) -> Sequence[sqlite3.Row]:
+        query = f"SELECT * FROM job WHERE state IN {ACTIVE}"
+        return self._database.read.execute(query).fetchall()
+
+    def _busy(self, row: sqlite3.Row) -> float:
+        if row["on_nodes"] or row["rented_usd"] is not None:
+            return 0.0
+        need = self._need(row["program"]) or assumed(row["program"])
+        return need.cpu(row["fps"]) * len(json.loads(row["cameras"]))
+
+    def _need(self, program: str) -> Need | None:
+        row = self._database.read.execute(
+            "SELECT * FROM need WHERE program = ?", [program]
+        ).fetchone()
+        return None if row is None else Need(*tuple(row)[2:])
+
+    def _look_after(self) -> None:
+        forgotten = 0.0
+        if self._cluster is not None:
+            for row in self._active():
+                self._see_to(row)  # or the cluster would stop them as leftovers
+            self._cluster.start()
+        while not self._ended.is_set():
+            for row in self._active():
+                self._see_to(row)
+            if time.monotonic() > forgotten:
+                forgotten = time.monotonic() + 3600
+                self._forget()
+            self._wake.wait(_LOOK_S)
+            self._wake.clear()
+
+    def _see_to(self, row: sqlite3.Row) -> None:
+        """Advances a job. An exception fails only that job."""
+        try:
+            self._advance(row)
+        except Exception as error:
+            _log.exception("job %s", row["id"])
+            if not self.process(row["id"]).owes():
+                self._end(row["id"], "failed", redact(str(error)))
+
+    def _advance(self, row: sqlite3.Row) -> None:
+        job, now = row["id"], time.time()
+        process = self.process(job)
+        if process.running():
+            if row["state"] == "stopping":
+                process.stop(force=now > row["ended"] + _FORCE_S)
+            elif row["state"] == "starting":
+                if process.result_bytes():  # the duration counts from the first result
+                    self._set(job, state="running", started=now)
+                elif row["rented_usd"] is not None and now > row["created"] + _VAIN_S:
+                    words = (
+                        "no camera delivered a frame: check that the job's machines can reach "
+                        "the cameras"
+                    )
+                    self._set(job, state="stopping", ended=now, reason=words)
+            elif _is_full(self._folder):
+                words = "the disk is nearly full: download the results and free some space"
+                self._set(job, state="stopping", ended=now, reason=words)
+            else:
+                self._measure(row, process)
+            return
+        if process.owes():
+            if why := process.outcome():
+                _log.warning(
+                    "the instances of job %s are still running and billed: %s", job, redact(why)
+                )
+            self._begin(row, process, now)
+            return
+        if row["state"] == "stopping":
+            self._end(job, "stopped", row["reason"])
+            return
+        outcome = process.outcome() if row["starts"] else None
+        if outcome:
+            self._end(job, "failed", outcome)
+        elif outcome is not None:
+            # Judge by all results: after a restart, this run may have covered only a second.
+            self._end(job, *_judged(newest(process.results)))
+        elif row["on_nodes"]:
+            self._begin(row, process, now)  # the nodes kept running it while the portal was down
+        elif row["started"] and now >= row["started"] + row["seconds"]:
+            self._end(job, "done", "it was interrupted before its end")
+        elif row["starts"] >= _STARTS:
+            self._end(job, "failed", f"its process crashed {_STARTS} times")
+        else:
+            self._begin(row, process, now)
+
+    def _begin(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
+        left = row["seconds"] - (now - row["started"] if row["started"] else 0)
+        if row["state"] == "stopping":
+            left = 0.0
+        found = self._cameras.addresses(json.loads(row["cameras"]))
+        if not found and not process.owes():
+            self._end(row["id"], "failed", "its cameras are gone")
+            return
+        if row["on_nodes"] and self._cluster is None:
+            words = (
+                "the job runs on a cluster: start the portal with --bundle to collect its results"
+            )
+            self._end(row["id"], "failed", words)
+            return
+        cameras = {camera: _at_rate(*about, row["fps"]) for camera, about in found.items()}
+        process.write(self._programs.named(row["program"]), row["fps"], cameras)
+        self._set(row["id"], starts=row["starts"] + 1)
+        process.start(left)
+
+    def _measure(self, row: sqlite3.Row, process: JobProcess) -> None:
+        """Measures a program's resource usage from a job that has been running for a while."""
+        now = time.monotonic()
+        due, begun, before = self._measured.get(row["id"], (0.0, now, None))
+        if now < due:
+            return
+        used = process.usage()
+        if used is None or not used.frames:
+            return  # still loading models and opening cameras
+        if before is None or before.readers != used.readers:
+            # Restart the measurement: an exited capture worker would distort the totals.
+            self._measured[row["id"]] = now + _MEASURE_S, now, used
+            return
+        self._measured[row["id"]] = now + _MEASURE_S, begun, before
+        past, cameras = max(now - begun, 1e-3), len(json.loads(row["cameras"]))
+        frame = (used.cpu - before.cpu) / max(1, used.frames - before.frames)
+        camera = (used.readers_cpu - before.readers_cpu) / past / cameras
+        memory = used.readers_memory / cameras
+        self._database.read.execute(
+            "INSERT INTO need VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (program) DO UPDATE SET "
+            "cameras = excluded.cameras, camera_cpu = excluded.camera_cpu, "
+            "frame_cpu = excluded.frame_cpu, camera_memory = excluded.camera_memory, "
+            "base_memory = excluded.base_memory WHERE excluded.cameras >= need.cameras",
+            [row["program"], cameras, max(0.0, camera), max(1e-4, frame), memory, used.memory],
+        )
+
+    def _end(self, job: int, state: str, reason: str = "") -> None:
+        self._measured.pop(job, None)
+        words, spent = without_addresses(reason)[:1000], self.process(job).spent()
+        self._set(job, state=state, reason=words, ended=time.time(), rented_usd=spent)
+        self._forget()  # it may have been deleted while it ran
+
+    def _set(self, job: int, **fields: object) -> None:
+        names = ", ".join(f"{name} = ?" for name in fields)
+        # A concurrent stop request must not be overwritten.
+        kept = "" if "ended" in fields else " AND state != 'stopping'"
+        query = f"UPDATE job SET {names} WHERE id = ?{kept}"
+        self._database.read.execute(query, [*fields.values(), job])
+
+    def _forget(self) -> None:
+        """Deletes the files of ended jobs that were deleted or are past their retention period."""
+        rows = self._database.read.execute(
+            f"SELECT id, hidden, ended FROM job WHERE (hidden OR ended < ?) "
+            f"AND state NOT IN {(*ACTIVE, 'deleted')}",
+            [time.time() - KEPT_S],
+        ).fetchall()
+        for job, hidden, ended in rows:
+            shutil.rmtree(self._folder / str(job), ignore_errors=True)
+            self._set(job, state="deleted", reason="", ended=ended if hidden else None)
+            with self._lock:
+                self._processes.pop(job, None)
+
+
+def _judged(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
+    """Returns the final state and reason of a completed job, from its *last* records."""
+    if any(record["outputs"] for record in last):
+        return "done", ""
+    late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
+    why = next(iter(failures(last).values()), late)
+    return "failed", why if last else "no camera delivered a frame"
+
+
+def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
+    """Returns the source URI for a camera at *fps*, preferring the snapshot URL at low rates. A
+    camera that is not trusted may not resolve to a private network.
+    """
+    address = snapshot if snapshot and fps <= _SNAPSHOT_FPS else uri
+    if address.startswith(("http://", "https://")) and "edge.interval=" not in address:
+        address = with_option(address, f"interval={max(0.03, 1 / fps):.3f}s")
+    return address if trusted else with_option(address, "private=0")
+
+
+def _is_full(folder: Path) -> bool:
+    """Returns whether the disk is too full for more results."""
+    disk = shutil.disk_usage(folder)
+    return disk.free < _FREE * disk.total

@@ -1,0 +1,211 @@
+"""Converts the rows of a list into cameras, and reports what is wrong with each."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from urllib.parse import urljoin
+
+from edgesdk.fleet.portal.cameras.addresses import address_error, public_name, public_text
+from edgesdk.fleet.portal.lists import values
+from edgesdk.fleet.portal.lists.columns import ColumnChoice
+from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
+from edgesdk.fleet.portal.lists.names import plain
+from edgesdk.fleet.portal.lists.table import ListRow
+from edgesdk.support.redaction import redact
+
+_MAX_TEXT, _MAX_ADDRESS = 300, 8000
+_RESOLUTION = re.compile(r"([\d,. ]+?) ?[x\u00d7*] ?([\d,. ]+)", re.IGNORECASE)
+_RANGES = {
+    "heading": (-360, 360),
+    "width": (0, 100_000),
+    "height": (0, 100_000),
+    "fps": (0, 1000),
+}
+
+
+class _Invalid(Exception):
+    """A row cannot be imported. The message is the reason."""
+
+
+class RowConverter:
+    """Adds rows to the list *into*, as cameras or as mistakes.
+
+    local: allow local sources and private networks.
+    base: the URL against which relative addresses are resolved.
+    swap: exchange latitude and longitude.
+    """
+
+    def __init__(
+        self, into: CameraList, choice: ColumnChoice, *, local: bool, base: str, swap: bool
+    ) -> None:
+        self._swap = swap
+        self._into, self._choice, self._local, self._base = into, choice, local, base
+        self._columns = choice.columns
+        self._seen: dict[str, tuple[str, str]] = {}  # the address and row of each key
+        self._warnings: list[str] = []
+
+    def add(self, row: ListRow) -> None:
+        self._warnings.clear()
+        cells = {
+            name: " ".join(text.split())
+            for name, column in self._columns.items()
+            if (text := row.cells.get(column))
+        }
+        try:
+            camera = self._camera(row, cells)
+        except _Invalid as error:
+            self._into.mistakes.append(f"{row.label}: {error}")
+            return
+        position = self._position(cells)
+        self._into.cameras.append(camera)
+        self._into.warnings += [f"{row.label}: {text}" for text in self._warnings]
+        if isinstance(position, str):
+            self._into.unplaced.append(f"{row.label}: {camera.name} {position}")
+        else:
+            camera.lat, camera.lon = position
+
+    def _camera(self, row: ListRow, cells: dict[str, str]) -> ListedCamera:
+        if row.error:
+            raise _Invalid(row.error)
+        if "name" in cells and (cross := row.cells.get(self._choice.cross_street)):
+            cells["name"] += f" / {cross}"
+        if values.is_blank(cells.get("place", "")):
+            cells.pop("place", None)
+        uri, snapshot = self._addresses(cells, row.cells)
+        name = public_name(public_name(self._text(cells, "name"), uri), snapshot or uri)
+        name = public_text(name)
+        if row.view and row.view != name:
+            name = f"{name} ({public_text(row.view)[:80]})"
+        return ListedCamera(
+            row=row.number,
+            uri=uri,
+            snapshot=snapshot,
+            name=name,
+            heading=self._number(cells, "heading"),
+            place=public_text(self._text(cells, "place")),
+            country=public_text(self._text(cells, "country")),
+            width=int(self._number(cells, "width") or 0),
+            height=int(self._number(cells, "height") or 0),
+            fps=self._number(cells, "fps"),
+            tags=" ".join(re.split(r"[\s,;|]+", public_text(self._text(cells, "tags")))).strip(),
+            licence=redact(self._text(cells, "licence")) if "licence" in cells else "",
+            key=self._key(cells.get("key", "")[:_MAX_ADDRESS] or uri, uri, row),
+        )
+
+    def _key(self, key: str, uri: str, row: ListRow) -> str:
+        if key in self._seen and self._seen[key][0] != uri:
+            # Ids may restart in each region, and the views of a site share its id.
+            if not row.view:
+                self._warnings.append(
+                    f"its id {public_text(key)[:80]!r} is in {self._seen[key][1]} already, so it "
+                    "is identified by its address"
+                )
+            key = f"{key} {uri}"
+        if key in self._seen:
+            raise _Invalid(f"{public_text(key)[:80]!r} is in {self._seen[key][1]} already")
+        self._seen[key] = uri, row.label
+        return key
+
+    def _addresses(self, cells: Mapping[str, str], row: Mapping[str, str]) -> tuple[str, str]:
+        """Returns the address and the snapshot address, if that is another. Either suffices."""
+        given = [cells.get(name, "") for name in ("uri", "snapshot")]
+        given = [text for text in given if not values.is_blank(text)] or [_cam2_address(row)]
+        errors = {}
+        for text in given:
+            address = self._resolved(values.address_of(text) or text)
+            errors[address] = self._address_error(address)
+        usable = [address for address, error in errors.items() if not error]
+        for error in filter(None, errors.values()):
+            if not usable or "admins" in error:
+                raise _Invalid(error)
+            self._warnings.append(f"{error}; its other address is used")
+        if pages := [address for address in usable if values.is_page(address)]:
+            other = "; its other address is used" if pages != usable else ""
+            self._warnings.append(f"{public_text(pages[0])!r} seems to be a web page{other}")
+            usable = [address for address in usable if address not in pages] or usable
+        return usable[0], usable[1] if len(usable) > 1 else ""
+
+    def _resolved(self, address: str) -> str:
+        if self._base and _is_relative(address):
+            with suppress(ValueError):
+                return urljoin(self._base, address)
+        return address
+
+    def _address_error(self, address: str) -> str:
+        if len(address) > _MAX_ADDRESS:
+            return f"its address has {len(address)} characters: expected at most {_MAX_ADDRESS}"
+        if _is_relative(address):
+            return "its address is relative: set the base URL of the list"
+        return address_error(address, local=self._local)
+
+    def _position(self, cells: Mapping[str, str]) -> tuple[float, float] | str:
+        """Returns latitude and longitude, or why the camera has none."""
+        if self._choice.projected:
+            return "has projected coordinates"
+        names = ["lon", "lat"] if self._swap else ["lat", "lon"]
+        given = [name for name in names if not values.is_blank(cells.get(name, ""))]
+        if len(given) == 2:
+            lat, lon = values.degrees(cells[given[0]], "NS"), values.degrees(cells[given[1]], "EW")
+        elif point := self._point(cells.get("position", "")):
+            lat, lon = reversed(point) if self._swap else point
+            given = ["position", "position"]
+        elif given:
+            return "has no position: it has only a latitude or a longitude"
+        else:
+            return "has no position"
+        for name, value, limit in ((given[0], lat, 90), (given[1], lon, 180)):
+            if not abs(value) <= limit:
+                hint = "; is it the longitude?" if abs(value) <= 180 else ""
+                return f"has no position: {self._unexpected(cells, name, -limit, limit)}{hint}"
+        return "has no position" if lat == lon == 0 else (lat, lon)  # lists use 0,0 for "unknown"
+
+    def _point(self, text: str) -> tuple[float, float] | None:
+        if values.is_blank(text):
+            return None
+        if point := values.geometry(text):
+            return point
+        if point := values.pair(text):
+            return (point[1], point[0]) if self._choice.lon_first else point
+        return None
+
+    def _number(self, cells: Mapping[str, str], name: str) -> float | None:
+        text = cells.get(name, "")
+        if not text or values.is_blank(text):
+            return None
+        if name in ("width", "height"):
+            both = _RESOLUTION.fullmatch(text[:40])
+            value = values.whole_number(both[1 if name == "width" else 2] if both else text)
+        else:
+            value = values.number(text)
+        low, high = _RANGES[name]
+        if low <= value <= high:
+            return value
+        if not (name == "heading" and math.isnan(value)):  # often "Northbound"
+            self._warnings.append(f"{self._unexpected(cells, name, low, high)}; it is ignored")
+        return None
+
+    def _text(self, cells: Mapping[str, str], name: str) -> str:
+        text = cells.get(name, "")
+        if len(text) > _MAX_TEXT:
+            self._warnings.append(f"{self._columns[name]} is cut to {_MAX_TEXT} characters")
+        return text[:_MAX_TEXT]
+
+    def _unexpected(self, cells: Mapping[str, str], name: str, low: int, high: int) -> str:
+        shown = public_text(cells[name][:_MAX_ADDRESS])[:40]
+        return f"{self._columns[name]} is {shown!r}: expected a number from {low} to {high}"
+
+
+def _is_relative(address: str) -> bool:
+    return ":" not in address.partition("/")[0] and values.is_address(address)
+
+
+def _cam2_address(row: Mapping[str, str]) -> str:
+    """Builds a URL from the three address columns of the CAM2 database."""
+    fields = {plain(name): value for name, value in row.items()}
+    host, path = fields.get("ip"), fields.get("imagepath") or fields.get("videopath")
+    if not host or not path:
+        return ""
+    return f"http://{host}:{fields.get('port') or 80}/{path.lstrip('/')}"

@@ -1,0 +1,164 @@
+"""Reads a camera list in any supported format. Pure.
+
+The reader of each format in :mod:`edgesdk.fleet.portal.lists` produces rows of text. The first rows
+decide which column holds which field. Each row then becomes a camera, or a message with its number.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Mapping, Sequence
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.cameras.addresses import public_name, public_origin, public_text
+from edgesdk.fleet.portal.lists.cameras import RowConverter
+from edgesdk.fleet.portal.lists.columns import choose_columns, is_secret
+from edgesdk.fleet.portal.lists.documents import read_json, read_node_configuration, read_xml_list
+from edgesdk.fleet.portal.lists.encoding import ENCODINGS, decode
+from edgesdk.fleet.portal.lists.grid import read_csv
+from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
+from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, plain
+from edgesdk.fleet.portal.lists.table import (
+    MAX_COLUMNS,
+    ListRow,
+    ListTable,
+    check_count,
+    check_size,
+    open_archive,
+    read_member,
+)
+from edgesdk.fleet.portal.lists.values import is_blank
+
+__all__ = [
+    "COLUMNS",
+    "CameraList",
+    "ListedCamera",
+    "public_name",
+    "public_origin",
+    "read_camera_list",
+]
+
+_SAMPLE_ROWS = 1000
+_NODE = re.compile(r"^[ \t]*\[cameras\.", re.MULTILINE)
+_JSON = re.compile(r'\s*(?:\{|\[\s*(?:[\[{"\d\]]|$))')
+_LIST_SUFFIXES = (".kml", ".csv", ".geojson", ".json", ".xml")
+_OLE_MAGIC = b"\xd0\xcf\x11\xe0"
+
+
+def read_camera_list(
+    data: bytes,
+    *,
+    columns: Mapping[str, str | None] | None = None,
+    local: bool = False,
+    encoding: str = "",
+    sheet: str = "",
+    base: str = "",
+    swap: bool = False,
+) -> CameraList:
+    """Parses CSV, xlsx, JSON, GeoJSON, KML, KMZ, XML or a node's TOML configuration.
+
+    columns: the list's column for a field, in place of the recognised one; None for no column.
+    local: allow local sources (files, devices and pipelines) and private networks.
+    encoding: of a text file; detected by default.
+    sheet: the worksheet of a workbook to read.
+    base: the URL against which relative addresses are resolved.
+    swap: exchange latitude and longitude.
+
+    Raises PortalError if *data* is not a list of cameras, or is too large.
+    """
+    found = CameraList()
+    table = _read_table(data, found, encoding, sheet)
+    first = list(itertools.islice(table.rows, _SAMPLE_ROWS))
+    if not first:
+        raise PortalError("the list is empty: expected a row for each camera")
+    samples = _samples(first)
+    found.format, found.sheets = table.format, table.sheets
+    found.notes += table.notes
+    found.examples = {column: _examples(column, cells) for column, cells in samples.items()}
+    try:
+        choice = choose_columns(samples, columns or {})
+    except PortalError as error:  # the user can assign another column
+        found.columns, found.mistakes = {"uri": ""}, [str(error)]
+        return found
+    found.columns = choice.columns
+    if {"ip", "imagepath"} <= {plain(leaf(column)) for column in samples}:
+        for name in ("uri", "snapshot"):  # CAM2's paths are relative to each row's own host
+            if plain(found.columns.get(name, "")).endswith("path"):
+                del found.columns[name]
+    elif not {"uri", "snapshot"} & found.columns.keys():
+        found.columns = {"uri": ""}
+        found.mistakes.append(
+            f"no column holds the cameras' addresses; columns: {', '.join([*samples][:30])}. "
+            "Name it url, or select it manually"
+        )
+        return found
+    found.notes += choice.notes
+    converter = RowConverter(found, choice, local=local, base=base, swap=swap)
+    for count, row in enumerate(itertools.chain(first, table.rows), 1):
+        check_count(count)
+        converter.add(row)
+    return found
+
+
+def _read_table(data: bytes, found: CameraList, encoding: str, sheet: str) -> ListTable:
+    """Recognises the format by the content, and records the encoding in *found*."""
+    if data.startswith(_OLE_MAGIC):
+        raise PortalError(
+            "this is an xls file or an encrypted workbook: save the spreadsheet as CSV, or as xlsx "
+            "without a password"
+        )
+    if data.startswith(b"PK\x03\x04"):
+        with open_archive(data) as archive:
+            if "xl/workbook.xml" in archive.namelist():
+                from edgesdk.fleet.portal.lists.workbook import (
+                    read_workbook,  # openpyxl loads slowly
+                )
+
+                return read_workbook(data, archive, sheet)
+            data = read_member(archive, _list_among(archive.namelist()))
+    check_size(data)
+    text, found.encoding, found.encoding_guessed = decode(data, encoding)
+    if found.encoding_guessed:
+        found.notes.append(
+            f"The file is not UTF-8. Its encoding was guessed as "
+            f"{ENCODINGS.get(found.encoding, found.encoding)}: if the names look wrong, choose "
+            "another."
+        )
+    if "[cameras." in text and _NODE.search(text):
+        return read_node_configuration(text)
+    if _JSON.match(text):
+        return read_json(text)
+    return read_xml_list(text) if re.match(r"\s*<", text) else read_csv(text)
+
+
+def _list_among(files: Sequence[str]) -> str:
+    """Returns the list among the *files* of a KMZ or ZIP archive."""
+    files = [name for name in files if not name.startswith("__MACOSX/")]
+    if "META-INF/manifest.xml" in files:
+        raise PortalError("this is an OpenDocument file: save the spreadsheet as CSV or xlsx")
+    if "doc.kml" in files:
+        return "doc.kml"
+    lists = [name for name in files if name.lower().endswith(_LIST_SUFFIXES)]
+    if len(lists) != 1:
+        raise PortalError(
+            "the archive is neither xlsx nor KMZ, and does not contain exactly one list: unpack "
+            "it, or save the spreadsheet as CSV"
+        )
+    return lists[0]
+
+
+def _samples(rows: Sequence[ListRow]) -> dict[str, list[str]]:
+    """Returns the cells of each column that are not blank. A JSON row may omit columns."""
+    samples: dict[str, list[str]] = {}
+    for row in [row for row in rows if not row.error] or rows:
+        for column, text in row.cells.items():
+            if column in samples or len(samples) < MAX_COLUMNS:
+                cells = samples.setdefault(column, [])
+                if not is_blank(text):
+                    cells.append(" ".join(text[:8000].split()))
+    return samples
+
+
+def _examples(column: str, cells: Sequence[str]) -> list[str]:
+    return ["…" if is_secret(column) else public_text(text)[:60] for text in cells[:3]]

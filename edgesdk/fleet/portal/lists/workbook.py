@@ -1,0 +1,180 @@
+"""Reads Excel workbooks (xlsx)."""
+
+from __future__ import annotations
+
+import html
+import io
+import itertools
+import re
+import warnings
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import openpyxl
+from openpyxl.packaging.relationship import get_dependents
+from openpyxl.utils import coordinate_to_tuple
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.lists.grid import Line, read_grid
+from edgesdk.fleet.portal.lists.table import MAX_ROWS, ListRow, ListTable, check_count, read_member
+from edgesdk.fleet.portal.lists.values import address_of, is_address
+
+_MAX_CELLS = 50 * MAX_ROWS  # including the empty ones to the left of a filled cell
+_MAX_PART_BYTES = 16 << 20  # of the parts that openpyxl loads whole, such as the styles
+_MAX_ROW_ELEMENTS = 250_000  # Excel has 16,384 columns
+_ELEMENTS_PER_BYTE = 16  # of the compressed file; a real list has about one
+_ROW_ENDS = (b"row>", b"si>", b"hyperlink ", b"mergeCell ")
+_CELL_DATA_NAME = re.compile(r"worksheets/.*\.xml\Z|sharedStrings")
+_CELL_DATA_ROOT = re.compile(rb"<(?:\w+:)?(?:worksheet|sst|sheetData)[\s>]")
+_LINK = re.compile(rb"<(?:\w+:)?hyperlink\s([^<>]*)>")
+_MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+\d+):[A-Z]+(\d+)"')
+_ATTRIBUTE = re.compile(rb'\b(ref|id)="([^":]*)')
+_LINK_FORMULA = re.compile(
+    rb'<c r="(\w+)"[^<>]*>\s*<f[^<>]*>HYPERLINK\((?:"|&quot;)([^"<]+?)(?:"|&quot;)\s*[,;)]'
+)
+
+
+def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> ListTable:
+    """Reads the worksheet *sheet* of the workbook *data*, which is open as *archive*.
+
+    By default, reads the visible sheet with the most addresses in its first rows, and all others
+    that have its columns. Raises PortalError.
+    """
+    _check_size(archive, len(data))
+    with _reading(), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about styles and extensions, which are not needed
+        book = openpyxl.load_workbook(
+            io.BytesIO(data), read_only=True, data_only=True, keep_links=False
+        )
+        visible = {one.title: one for one in book.worksheets if one.sheet_state == "visible"}
+    if sheet and sheet not in visible:
+        raise PortalError(f"there is no sheet {sheet[:40]!r}; sheets: {', '.join(visible)}")
+    columns, rows, addresses = {}, {}, {}
+    for title in [sheet] if sheet else visible:
+        lines = _lines(visible[title], *_links_and_merges(archive, visible[title]))
+        columns[title], below = read_grid(lines, title)
+        first = list(itertools.islice(below, 200))
+        addresses[title] = sum(any(map(address_of, row.cells.values())) for row in first)
+        rows[title] = itertools.chain(first, below)
+    main = max(addresses, key=addresses.__getitem__, default="")
+    chosen = [title for title in columns if set(columns[title]) == set(columns[main])]
+    notes = [
+        f"The sheet {title!r} has other columns than {main!r}: import it as a separate list."
+        for title in columns
+        if title not in chosen and addresses[title]
+    ]
+    found: Iterator[ListRow] = itertools.chain.from_iterable(rows[title] for title in chosen)
+    if len(chosen) == 1:
+        found = (row._replace(sheet="") for row in found)
+    return ListTable("xlsx", found, notes, list(visible))
+
+
+def _check_size(archive: zipfile.ZipFile, file_bytes: int) -> None:
+    """Counts rows and XML elements without parsing them, and stops at the first excess. openpyxl
+    builds a whole row in memory before it returns any of it."""
+    rows = elements = 0
+    max_elements = 1_000_000 + _ELEMENTS_PER_BYTE * file_bytes
+    for member in archive.infolist():
+        if member.filename.endswith(("styles.xml", "workbook.xml", "Types].xml")):
+            check_count(member.file_size, "bytes of styles and names", _MAX_PART_BYTES)
+        in_row = row_bytes = 0
+        for chunk in _cell_data(archive, member):
+            rows += chunk.count(b"row>")
+            check_count(rows)
+            count = chunk.count(b"<")
+            elements += count
+            check_count(elements, "cells and formats in a file of this size", max_elements)
+            in_row, row_bytes = in_row + count, row_bytes + len(chunk)
+            if in_row > _MAX_ROW_ELEMENTS or row_bytes > _MAX_PART_BYTES:
+                raise PortalError(
+                    "a row of the workbook is larger than a spreadsheet program writes: save the "
+                    "list as CSV, with one camera per row"
+                )
+            if any(end in chunk for end in _ROW_ENDS):
+                in_row = row_bytes = 0
+
+
+def _cell_data(archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> Iterator[bytes]:
+    """Yields *member* in chunks if it is a worksheet or holds the cells' texts, under any name."""
+    with archive.open(member) as stream:
+        chunks = (part.replace(b"\0", b"") for part in iter(lambda: stream.read(1 << 18), b""))
+        head = next(chunks, b"")  # without the zero bytes of UTF-16
+        if _CELL_DATA_NAME.search(member.filename) or _CELL_DATA_ROOT.search(head):
+            yield head
+            yield from chunks
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except PortalError:
+        raise
+    except Exception as error:  # openpyxl raises many types for a damaged file
+        raise PortalError(
+            f"the workbook cannot be read ({type(error).__name__}): save the spreadsheet as CSV"
+        ) from None
+
+
+def _links_and_merges(
+    archive: zipfile.ZipFile, sheet: Any
+) -> tuple[dict[tuple[int, int], str], dict[int, dict[int, int]]]:
+    """Returns the hyperlinks by row and column, and the last row of each merged cell by its first
+    row and its column. openpyxl omits both when it streams a sheet."""
+    with _reading():
+        path = sheet._worksheet_path
+        xml = read_member(archive, path)
+        formulas = _LINK_FORMULA.findall(xml) if b"HYPERLINK(" in xml else []
+        links = {cell: html.unescape(url.decode()) for cell, url in formulas}
+        relations = "/_rels/".join(path.rsplit("/", 1)) + ".rels"
+        if relations in archive.namelist():
+            targets = {one.Id: one.Target for one in get_dependents(archive, relations)}
+            for attributes in _LINK.findall(xml):
+                link = dict(_ATTRIBUTE.findall(attributes))
+                links[link[b"ref"]] = targets.get(link.get(b"id", b"").decode(), "")
+        merges: dict[int, dict[int, int]] = {}
+        for cell, last in _MERGED.findall(xml):
+            row, column = coordinate_to_tuple(cell.decode())
+            if int(last) > row:
+                merges.setdefault(row, {})[column] = int(last)
+        urls = {coordinate_to_tuple(cell.decode()): url for cell, url in links.items() if url}
+        return urls, merges
+
+
+def _lines(
+    sheet: Any, links: dict[tuple[int, int], str], merges: dict[int, dict[int, int]]
+) -> Iterator[Line]:
+    """Yields the rows. The target of a hyperlink becomes a cell of its own, because the linked text
+    may be the camera's name. A merged cell's text counts in each of its rows that has other
+    cells."""
+    linked = sorted({column for _, column in links})[:20]
+    sheet.reset_dimensions()  # some programs state wrong ones
+    count = 0
+    spanning: dict[int, tuple[int, str]] = {}  # the last row and the text, by column
+    with _reading():
+        for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
+            count += max(len(values), *spanning, 0)
+            check_count(number, limit=1 << 20)
+            check_count(count, "cells", _MAX_CELLS)
+            cells = ["" if value is None else str(value) for value in values]
+            spanning = {column: span for column, span in spanning.items() if span[0] >= number}
+            if spanning and any(cells):
+                cells += [""] * (max(spanning) - len(cells))
+                for column, (_, text) in spanning.items():
+                    cells[column - 1] = text
+            for column, last in merges.get(number, {}).items():
+                if column <= len(cells):
+                    spanning[column] = last, cells[column - 1]
+            for column in reversed(linked):
+                if column <= len(cells):
+                    cells[column - 1 : column] = _text_and_link(
+                        cells[column - 1], links.get((number, column), "")
+                    )
+            yield number, cells
+
+
+def _text_and_link(text: str, link: str) -> list[str]:
+    # Excel keeps a cell's old link when its text is edited, so a visible address wins.
+    return [text, "" if is_address(text) and "…" not in text and "..." not in text else link]

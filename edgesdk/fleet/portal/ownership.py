@@ -1,0 +1,122 @@
+"""Decides who may change a camera list, a script, a job or an account, and records owners."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.accounts import User
+from edgesdk.fleet.portal.database import Database
+from edgesdk.fleet.portal.programs import Programs
+
+if TYPE_CHECKING:
+    from edgesdk.fleet.portal.cameras.store import Cameras
+
+__all__ = ["Owned", "Ownership"]
+
+
+class Owned(NamedTuple):
+    """Names what a request changes: a list or script by its name, a job or account by its id. A
+    job that does not exist yet has the key None."""
+
+    kind: Literal["list", "script", "job", "account"]
+    key: str | int | None
+
+
+class Ownership:
+    """The authorisation rule for writes: an admin may change anything; other users may create
+    resources and change only their own. Thread-safe.
+
+    A resource has no owner if its account was removed or an earlier release stored it. It then
+    belongs to the admins until one of them assigns it.
+    """
+
+    def __init__(self, database: Database, cameras: Cameras, programs: Programs) -> None:
+        self._database = database
+        self._cameras = cameras
+        self._programs = programs
+
+    def check(self, user: User, target: Owned | None) -> None:
+        """Raises PortalError (403) unless *user* may change *target*; None is the admins'."""
+        if user.may("admin"):
+            return
+        if target is None:
+            raise PortalError(f"this requires the role admin; your role is {user.role}", status=403)
+        if target.kind in ("list", "script"):
+            self._check_named(user, target)
+        elif target.kind == "job" and target.key is not None:
+            query = "SELECT 1 FROM job WHERE id = ? AND user IS ?"
+            if not self._database.read.execute(query, [target.key, user.id]).fetchone():
+                raise PortalError(f"job {target.key} belongs to another account", status=403)
+        elif target.kind == "account" and target.key != user.id:
+            raise PortalError("only an admin may change another account", status=403)
+
+    @contextmanager
+    def writing(self, user: User, target: Owned) -> Iterator[None]:
+        """Runs the block that stores a list or script, and makes *user* the owner of a new one.
+
+        One transaction with the check, so that two authors cannot both create a name.
+        """
+        with self._database.write() as rows:
+            self.check(user, target)
+            is_new = not self._exists(target)
+            yield
+            # An admin's import may add private addresses, so it takes the list over.
+            if is_new or target.kind == "list":
+                rows.execute("INSERT OR REPLACE INTO owner VALUES (?, ?, ?)", [*target, user.id])
+        self._cameras.refresh_points()  # a reader may have cached them before the commit
+
+    def assign(self, target: Owned, user: int | None) -> None:
+        """Gives a list or script to the account *user*; None: to the admins. Raises PortalError."""
+        with self._database.write() as rows:
+            if not self._exists(target):
+                raise PortalError(f"there is no {target.kind} {target.key!r}", status=404)
+            found = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
+            if user is not None and found is None:
+                raise PortalError(f"there is no account {user}", status=404)
+            if found and found["role"] != "admin" and self._is_trusted(target):
+                raise PortalError(
+                    f"the list {target.key!r} was imported by an admin and may have private "
+                    "addresses: let the author import it under another name"
+                )
+            rows.execute("INSERT OR REPLACE INTO owner VALUES (?, ?, ?)", [*target, user])
+
+    def listed(self) -> list[dict[str, Any]]:
+        """Describes every list and script: ``kind``, ``name``, and the id of its ``owner``."""
+        targets = [Owned("list", name) for name in self._cameras.summary()["sources"]]
+        targets += [Owned("script", one.name) for one in self._programs.listed() if one.script]
+        return [{"kind": one.kind, "name": one.key, "owner": self._owner(one)} for one in targets]
+
+    def _check_named(self, user: User, target: Owned) -> None:
+        if not self._exists(target):
+            return
+        what, owner = f"the {target.kind} {target.key!r}", self._owner(target)
+        if self._is_trusted(target):
+            raise PortalError(f"{what} belongs to an admin: choose another name", status=403)
+        if owner is None or owner != user.id:
+            raise PortalError(
+                f"{what} is not yours: choose another name, or ask an admin to assign it to you",
+                status=403,
+            )
+        # An import sets tags, so it would bring back a camera that an admin has hidden.
+        if target.kind == "list" and self._cameras.tagged(user.tag).hides_some_of(str(target.key)):
+            raise PortalError(
+                f"{what} has cameras without your tag {user.tag!r}: choose another name",
+                status=403,
+            )
+
+    def _exists(self, target: Owned) -> bool:
+        if target.kind == "script":
+            return any(one.script and one.name == target.key for one in self._programs.listed())
+        query = "SELECT 1 FROM camera WHERE source = ? LIMIT 1"
+        return self._database.read.execute(query, [target.key]).fetchone() is not None
+
+    def _is_trusted(self, target: Owned) -> bool:
+        return target.kind == "list" and self._cameras.is_trusted(str(target.key))
+
+    def _owner(self, target: Owned) -> int | None:
+        query = "SELECT user FROM owner WHERE kind = ? AND name = ?"
+        found = self._database.read.execute(query, target).fetchone()
+        return found[0] if found else None

@@ -1,0 +1,155 @@
+"""Routes that preview, import and delete camera lists."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.cameras.addresses import public_text
+from edgesdk.fleet.portal.cameras.fetch import fetch
+from edgesdk.fleet.portal.cameras.onvif import onvif_list, unusable_devices
+from edgesdk.fleet.portal.lists.encoding import ENCODINGS
+from edgesdk.fleet.portal.lists.reader import COLUMNS, CameraList, ListedCamera, read_camera_list
+from edgesdk.fleet.portal.lists.table import MAX_BYTES
+from edgesdk.fleet.portal.ownership import Owned
+from edgesdk.fleet.portal.routes.call import Call, Route
+
+_REPORTED = 200
+_PREVIEWED = 20
+
+
+def _named_list(call: Call) -> Owned:
+    source = " ".join(call.query.get("source", "").split())[:100]
+    if not source:
+        raise PortalError("the camera list needs a name: pass source=NAME")
+    return Owned("list", source)
+
+
+class _Login(msgspec.Struct, forbid_unknown_fields=True):
+    user: str = ""
+    password: str = ""
+
+
+def _import(call: Call) -> Any:
+    """Imports the camera list in the request body under the name ``source=``. Returns a preview of
+    the changes, the rows that are skipped (``mistakes``), that have an ignored value (``warnings``)
+    or no position (``unplaced``), and ``notes`` on how the list was read. Nothing is saved without
+    ``store=1``. ``url=`` downloads the list instead. ``onvif=1`` (admins only) discovers ONVIF
+    cameras on the portal's network, with ``user`` and ``password`` in a JSON body. A parameter such
+    as ``column.uri=`` names the column that holds a field, and ``unset=`` lists fields to leave
+    empty, separated by commas. ``encoding=`` and ``sheet=`` replace the detected ones, and
+    ``base=`` resolves relative addresses. ``swap=1`` exchanges latitude and longitude.
+    ``overwrite=1`` (admins only) replaces manual edits.
+    """
+    query, admin = call.query, call.user.may("admin")
+    target = _named_list(call)
+    source, overwrite = str(target.key), query.get("overwrite") == "1"
+    if overwrite and not admin:
+        raise PortalError("only admins may replace manual edits", status=403)
+    listed = _read_list(call)
+    if not admin:
+        _avoid_playlists(listed)
+    if call.user.tag:
+        _confine(listed, call.user.tag, call.portal.accounts.tags())
+    found = {"source": source, **_report(listed)}
+    if query.get("store") != "1":
+        plan = call.cameras.merged(source, listed, overwrite=overwrite)
+        rows = [_previewed(camera) for camera in listed.cameras[:_PREVIEWED]]
+        return {**found, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
+    if not listed.cameras:
+        raise PortalError(f"the list has no valid row: {listed.mistakes[0]}")
+    with call.portal.ownership.writing(call.user, target):
+        stored = call.cameras.store(source, listed, trusted=admin, overwrite=overwrite)
+        return {**found, "stored": stored}
+
+
+def _read_list(call: Call) -> CameraList:
+    query, admin = call.query, call.user.may("admin")
+    data, problems = call.body, {}
+    if query.get("url"):
+        data = fetch(query["url"], trusted=admin, most_bytes=MAX_BYTES)
+    elif query.get("onvif") == "1":
+        if not admin:
+            raise PortalError(
+                "only admins may discover cameras on the portal's network", status=403
+            )
+        login = call.read(_Login)
+        data = onvif_list(login.user, login.password)
+        problems = unusable_devices(data)
+    columns: dict[str, str | None] = dict.fromkeys(query.get("unset", "").split(","))
+    columns |= {name: query[f"column.{name}"] for name in COLUMNS if query.get(f"column.{name}")}
+    listed = read_camera_list(
+        data,
+        columns=columns,
+        local=admin,
+        encoding=query.get("encoding", ""),
+        sheet=query.get("sheet", ""),
+        base=query.get("base") or query.get("url", ""),
+        swap=query.get("swap") == "1",
+    )
+    for index, mistake in enumerate(listed.mistakes):
+        if (row := mistake.partition(":")[0]) in problems:
+            listed.mistakes[index] = f"{row}: {problems[row]}"
+    return listed
+
+
+def _report(listed: CameraList) -> dict[str, Any]:
+    names = ("columns", "notes", "examples", "format", "encoding", "encoding_guessed", "sheets")
+    found = {name: getattr(listed, name) for name in names}
+    for name in ("mistakes", "warnings", "unplaced"):
+        found[name] = getattr(listed, name)[:_REPORTED]
+        found[f"{name}_in_all"] = len(getattr(listed, name))
+    return {"cameras": len(listed.cameras), **found, "encodings": ENCODINGS}
+
+
+def _previewed(camera: ListedCamera) -> dict[str, Any]:
+    names = ("row", "name", "lat", "lon", "place", "country", "tags", "width", "height")
+    return {
+        **{name: getattr(camera, name) for name in names},
+        "address": public_text(camera.uri),
+        "snapshot": public_text(camera.snapshot),
+    }
+
+
+def _avoid_playlists(listed: CameraList) -> None:
+    """Gives an author's cameras their image in place of a playlist, which would never be opened."""
+    for camera in listed.cameras:
+        if camera.uri.partition("?")[0].lower().endswith(".m3u8"):
+            result = "its image is used" if camera.snapshot else "it will not connect"
+            listed.warnings.append(
+                f"row {camera.row}: playlists (HLS) work only in an admin's list, so {result}"
+            )
+            camera.uri, camera.snapshot = camera.snapshot or camera.uri, ""
+
+
+def _confine(listed: CameraList, tag: str, confining: set[str]) -> None:
+    """Adds the author's *tag* to each camera, and removes tags that would expose the camera to
+    other tag-restricted accounts.
+    """
+    for camera in listed.cameras:
+        if f" {tag} " not in f" {camera.tags} ":
+            camera.tags = f"{camera.tags} {tag}"
+        kept = (one for one in camera.tags.split() if one not in confining or one in tag.split())
+        camera.tags = " ".join(kept)
+
+
+def _delete_list(call: Call) -> Any:
+    """Deletes the camera list ``source=`` with all its cameras, and returns the number ``deleted``.
+    Answers 409 while a job is using one of them.
+    """
+    target = _named_list(call)
+    with call.portal.accounts.database.write():  # the list must not change after the check
+        call.portal.ownership.check(call.user, target)
+        deleted = call.cameras.delete(call.cameras.of_source(str(target.key)))
+    call.cameras.refresh_points()  # a reader may have cached them before the commit
+    if not deleted:
+        raise PortalError(f"there is no list {target.key!r}", status=404)
+    return {"deleted": deleted}
+
+
+ROUTES = (
+    Route("POST", "/api/imports", "author", _import, MAX_BYTES, changes=_named_list),
+    Route("DELETE", "/api/imports", "author", _delete_list, changes=_named_list),
+)  # fmt: skip

@@ -1,0 +1,154 @@
+"""Routes that upload programs, and start, show, download and delete jobs."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from starlette.responses import Response, StreamingResponse
+
+from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.jobs.results import (
+    Names,
+    picture_bytes,
+    pictures_of,
+    pictures_zip,
+    recent,
+    results_csv,
+    results_jsonl,
+)
+from edgesdk.fleet.portal.jobs.supervisor import NewJob
+from edgesdk.fleet.portal.jobs.view import job_document, job_log, names_of
+from edgesdk.fleet.portal.ownership import Owned
+from edgesdk.fleet.portal.programs import script_name
+from edgesdk.fleet.portal.routes.call import Call, Route
+from edgesdk.support.spreadsheet import CSV_MEDIA_TYPE
+
+
+def _named_script(call: Call) -> Owned:
+    return Owned("script", script_name(call.query.get("name", "")))
+
+
+def _named_job(call: Call) -> Owned:
+    return Owned("job", call.job()["id"])
+
+
+def _new_job(call: Call) -> Owned:
+    if not call.cameras.has(call.read(NewJob).cameras):
+        raise PortalError("there are no such cameras", status=404)
+    return Owned("job", None)
+
+
+def _add_program(call: Call) -> Any:
+    """Uploads the Python script in the request body as the program ``name=``, which may be a
+    file name. Returns the ``name`` that the program gets.
+    """
+    target = _named_script(call)
+    with call.portal.ownership.writing(call.user, target):
+        call.portal.programs.add_script(str(target.key), call.body)
+    return {"name": target.key}
+
+
+def _estimate(call: Call) -> Any:
+    """Estimates the resources and cost of a job without starting it. Takes the same JSON body as
+    ``POST /api/jobs``.
+    """
+    return call.portal.jobs.estimate(call.read(NewJob))
+
+
+def _jobs(call: Call) -> Any:
+    """Lists the jobs that are visible to the user."""
+    return {"jobs": call.portal.jobs.listed(call.cameras, admin=call.user.may("admin"))}
+
+
+def _add_job(call: Call) -> Any:
+    """Starts a job and returns its ``id``. The JSON body has ``program``, ``cameras`` (ids),
+    ``fps`` and ``seconds``. With ``trial`` set to true, the job runs for 20 s on the first camera
+    only.
+    """
+    return {"id": call.portal.jobs.add(call.read(NewJob), call.user)}
+
+
+def _job(call: Call) -> Any:
+    """Returns a job's state, progress and recent results. ``log`` has the end of what its script
+    printed; for admins, also the end of the log of its process.
+    """
+    row = call.job()
+    process = call.portal.jobs.process(row["id"])
+    admin = call.user.may("admin")
+    document = job_document(call.cameras, row, process, admin=admin)
+    document["log"] = job_log(call.cameras, row, process, admin=admin)
+    document["may_change"] = admin or (call.user.may("runner") and row["user"] == call.user.id)
+    return document
+
+
+def _stop_job(call: Call) -> Any:
+    """Stops a job. Its results are retained."""
+    call.portal.jobs.stop(call.path["id"])
+    return {}
+
+
+def _delete_job(call: Call) -> Any:
+    """Deletes a job with its results, stopping it first if it is running. Its cost still counts
+    towards the spending limits.
+    """
+    call.portal.jobs.delete(call.path["id"])
+    return {}
+
+
+def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Callable[[Call], Any]:
+    def answer(call: Call) -> Response:
+        """Downloads a job's output: ``results.csv`` is a table, ``results.jsonl`` has one JSON
+        record per line, and ``pictures.zip`` contains the images that the records name.
+        """
+        row = call.job()
+        job = row["id"]
+        reasons = call.cameras.reasons(json.loads(row["cameras"]), admin=call.user.may("admin"))
+        results, names = call.portal.jobs.process(job).results, names_of(call.cameras, row)
+        pieces = make(results, names, reasons, stored_paths=bool(row["stored_paths"]))
+        file = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', row['program'])}-{job}-{name}"
+        disposition = {"content-disposition": f'attachment; filename="{file}"'}
+        return StreamingResponse(pieces, media_type=kind, headers=disposition)
+
+    return answer
+
+
+def _table(file: Path, names: Names, reasons: Callable[[str], str], **_: bool) -> Iterator[bytes]:
+    return results_csv(file, names, reasons)
+
+
+def _archive(file: Path, names: Names, reasons: object, *, stored_paths: bool) -> Iterator[bytes]:
+    return pictures_zip(file, names, stored_paths=stored_paths)
+
+
+def _newest_picture(call: Call) -> Response:
+    """Returns the image ``name`` from the job's latest result for a camera, as a JPEG."""
+    results = call.portal.jobs.process(call.job()["id"]).results
+    camera = f"c{call.path['camera']}"
+    record = next((one for one in reversed(recent(results)) if one["camera"] == camera), None)
+    picture = pictures_of(record).get(call.path["name"]) if record else None
+    data = picture_bytes(results, picture) if picture else None
+    if data is None:
+        raise PortalError("there is no such image", status=404)
+    return Response(data, media_type="image/jpeg")
+
+
+ROUTES = (
+    Route("POST", "/api/programs", "author", _add_program, changes=_named_script),
+    Route("POST", "/api/estimates", "runner", _estimate, changes=_new_job),
+    Route("GET", "/api/jobs", "viewer", _jobs),
+    Route("POST", "/api/jobs", "runner", _add_job, changes=_new_job),
+    Route("GET", "/api/jobs/{id:int}", "viewer", _job),
+    Route("POST", "/api/jobs/{id:int}/stop", "runner", _stop_job, changes=_named_job),
+    Route("GET", "/api/jobs/{id:int}/results.csv", "viewer",
+          _download(_table, CSV_MEDIA_TYPE, "results.csv")),
+    Route("GET", "/api/jobs/{id:int}/results.jsonl", "viewer",
+          _download(results_jsonl, "application/x-ndjson", "results.jsonl")),
+    Route("GET", "/api/jobs/{id:int}/pictures.zip", "viewer",
+          _download(_archive, "application/zip", "pictures.zip")),
+    Route("GET", "/api/jobs/{id:int}/newest/{camera:int}/{name}.jpg", "viewer", _newest_picture),
+    Route("DELETE", "/api/jobs/{id:int}", "runner", _delete_job, changes=_named_job),
+)  # fmt: skip

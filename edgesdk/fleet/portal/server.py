@@ -1,0 +1,98 @@
+"""Assembles and runs the portal."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from edgesdk.errors import EdgeError, PortalError
+from edgesdk.fleet.portal.accounts import GUEST, Accounts
+from edgesdk.fleet.portal.api import Portal
+from edgesdk.fleet.portal.app import make_portal_app
+from edgesdk.fleet.portal.cameras.snapshots import Snapshots
+from edgesdk.fleet.portal.cameras.store import Cameras
+from edgesdk.fleet.portal.database import Database
+from edgesdk.fleet.portal.demo import DemoCameras
+from edgesdk.fleet.portal.jobs.on_cluster import JobCluster
+from edgesdk.fleet.portal.jobs.on_launched_machines import Rental
+from edgesdk.fleet.portal.jobs.supervisor import Jobs
+from edgesdk.fleet.portal.programs import Programs
+from edgesdk.models import ModelRegistry
+from edgesdk.support.web.server import HttpServer
+
+__all__ = ["run_portal"]
+
+
+@contextmanager
+def run_portal(
+    folder: Path,
+    listen: str,
+    *,
+    names: Iterable[str] = (),
+    programs: Iterable[str] = (),
+    cluster: JobCluster | None = None,
+    rental: Rental | None = None,
+    demo: bool = False,
+) -> Iterator[tuple[Portal, str]]:
+    """Serves the portal in *folder* on *listen*, and yields its components and URL.
+
+    names: the host names of a local HTTPS reverse proxy.
+    programs: the addresses of additional applications.
+    cluster: runs the jobs that do not fit on this machine.
+    rental: launches instances for the remaining jobs.
+    demo: add synthetic cameras and admit guests. Only a demo's jobs stop with the portal.
+
+    Raises EdgeError if *folder* cannot be used or *listen* is in use.
+    """
+    with ExitStack() as stack:
+        _occupy(folder, stack)
+        offered = Programs(folder / "programs", programs)
+        database = Database(folder / "portal.sqlite")
+        cameras = Cameras(database)
+        accounts = Accounts(database, guest=GUEST if demo else None)
+        snapshots = Snapshots(cameras)
+        jobs = Jobs(database, cameras, offered, folder / "jobs", cluster, rental)
+        parts = Portal(accounts, cameras, snapshots, offered, jobs, demo=demo)
+        server = HttpServer(make_portal_app(parts, names=names), listen)
+        server.start()
+        stack.callback(server.close)
+        if demo:
+            _add_demo_cameras(cameras, stack)
+        snapshots.start()
+        stack.callback(snapshots.close)
+        jobs.start()
+        stack.callback(jobs.close, end_jobs=demo)
+        cameras.points()  # warm the cache for the first visitor
+        yield parts, server.url
+
+
+def _occupy(folder: Path, stack: ExitStack) -> None:
+    """Locks *folder*, because two portals would start each job twice."""
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = stack.enter_context((folder / "lock").open("w"))
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise PortalError(
+            f"another portal is running in {folder}: stop it, or choose another folder"
+        ) from None
+    except OSError as error:
+        raise PortalError(f"{folder}: {error.strerror}; choose another folder") from None
+
+
+def _add_demo_cameras(cameras: Cameras, stack: ExitStack) -> None:
+    """Serves and imports the demo cameras. The video camera is added once it is downloaded."""
+    shown = stack.enter_context(contextlib.closing(DemoCameras()))
+    shown.start()
+    cameras.store("demo", shown.listed(), trusted=True)
+
+    def add_film() -> None:
+        with contextlib.suppress(EdgeError):  # offline: the synthetic cameras are enough
+            shown.add_film(ModelRegistry().asset("bikes.mp4"))
+            cameras.store("demo", shown.listed(), trusted=True)
+
+    threading.Thread(target=add_film, name="film", daemon=True).start()

@@ -1,0 +1,1 @@
+"""Launches and terminates machines: local processes, existing nodes, Kubernetes and clouds."""

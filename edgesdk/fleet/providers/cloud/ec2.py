@@ -1,0 +1,118 @@
+"""What is specific to EC2 in a launch: images, architectures, subnet, security groups, key pair."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from edgesdk.errors import ProviderError
+from edgesdk.fleet.providers.cloud.driver import call
+
+log = logging.getLogger(__name__)
+
+# g4ad has AMD's GPUs, and g5g is Arm, for which the extra "cuda" installs nothing.
+_NVIDIA = re.compile(r"(?!g4ad\.|g5g\.)(g|gr|p)\d")
+
+
+@dataclass(frozen=True)
+class Ec2Access:
+    """Where instances are launched, and who can reach them. Empty means the account's default.
+
+    security_groups: ids (``sg-...``) or names.
+    """
+
+    subnet: str = ""
+    security_groups: tuple[str, ...] = ()
+    key_pair: str = ""
+
+    @classmethod
+    def of(cls, subnet: str | None, groups: Sequence[str] | None, key: str | None) -> Ec2Access:
+        """Reads the command line's options. A group may be several, separated by commas."""
+        names = (name.strip() for name in ",".join(groups or ()).split(","))
+        return cls(subnet or "", tuple(filter(None, names)), key or "")
+
+
+def is_arm(size: Any) -> bool:
+    """Returns whether the libcloud *size* has an Arm processor."""
+    return "Graviton" in str(size.extra.get("physicalProcessor", ""))
+
+
+def has_nvidia_gpu(size: Any) -> bool:
+    """Returns whether the libcloud *size* can run ONNX Runtime on CUDA."""
+    return bool(size.extra.get("gpu") and _NVIDIA.match(str(size.id)))
+
+
+def find_images(driver: Any, wanted: str) -> list[Any]:
+    """Returns the images whose ids or names *wanted* lists, with commas. Raises ProviderError."""
+    return [_find_image(driver, one.strip()) for one in wanted.split(",")]
+
+
+def _find_image(driver: Any, wanted: str) -> Any:
+    query: dict[str, Any] = {}
+    if _is_ec2(driver):  # its complete list has over 100,000 public images
+        is_id = re.fullmatch(r"[a-z]mi-\w+", wanted)
+        query = {"ex_image_ids": [wanted]} if is_id else {"ex_filters": {"name": wanted}}
+    listed = call(f"--image {wanted}", lambda: driver.list_images(**query))
+    found = [image for image in listed if wanted in (str(image.id), str(image.name))]
+    if len(found) > 1:  # anybody can publish an image under any name
+        raise ProviderError(f"cloud: {len(found)} images are named {wanted!r}; give the id of one")
+    if not found:
+        raise ProviderError(f"cloud: no image {wanted!r}; check its id, which differs by region")
+    return found[0]
+
+
+def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
+    """Checks *access* against the account, and returns the arguments for ``create_node``.
+
+    Raises ProviderError.
+    """
+    if not _is_ec2(driver):
+        if access != Ec2Access():
+            raise ProviderError(
+                "cloud: --subnet, --security-group and --key-pair need --driver ec2"
+            )
+        return {}
+    # Otherwise an instance that powers off is only stopped, and its disk is still billed.
+    options: dict[str, Any] = {"ex_terminate_on_shutdown": True}
+    if access.key_pair:
+        known = [pair.name for pair in call("list_key_pairs", driver.list_key_pairs)]
+        if access.key_pair not in known:
+            names = ", ".join(known[:12]) or "none"
+            raise ProviderError(f"cloud: no key pair {access.key_pair!r}; this region has: {names}")
+        options["ex_keyname"] = access.key_pair
+    scope = {}
+    if access.subnet:
+        what = f"--subnet {access.subnet}"
+        subnet = call(what, lambda: driver.ex_list_subnets(subnet_ids=[access.subnet])[0])
+        options["ex_subnet"], scope = subnet, {"vpc-id": subnet.extra["vpc_id"]}
+    groups = [_find_group(driver, group, scope) for group in access.security_groups]
+    if not groups:
+        log.warning(
+            "without --security-group, instances are in the default group, which usually does not "
+            "admit the manager on port 7440"
+        )
+    elif access.subnet:
+        options["ex_security_group_ids"] = [group.id for group in groups]
+    else:  # libcloud accepts ids only with a subnet
+        options["ex_security_groups"] = [group.name for group in groups]
+    return options
+
+
+def _find_group(driver: Any, group: str, scope: dict[str, str]) -> Any:
+    filters = {"group-id" if group.startswith("sg-") else "group-name": group, **scope}
+    found = call(
+        f"--security-group {group}", lambda: driver.ex_get_security_groups(filters=filters)
+    )
+    if not found:
+        where = f"the subnet's VPC, {scope['vpc-id']}" if scope else "this region"
+        raise ProviderError(f"cloud: no security group {group!r} in {where}; check its id or name")
+    return found[0]
+
+
+def _is_ec2(driver: Any) -> bool:
+    from libcloud.compute.drivers.ec2 import BaseEC2NodeDriver
+
+    return isinstance(driver, BaseEC2NodeDriver)

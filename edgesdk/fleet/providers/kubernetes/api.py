@@ -1,0 +1,382 @@
+"""Calls the Kubernetes API through lightkube, and mirrors a fleet's objects.
+
+Errors are handled by their ``reason``, as the Kubernetes API conventions specify under "Response
+Status Kind": one status code covers several, and a proxy or a webhook may send any code.
+Importing this module needs the ``kubernetes`` extra.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
+
+import httpx2
+import msgspec
+from lightkube import ApiError, Client, ConfigError
+from lightkube.resources.batch_v1 import Job
+from lightkube.resources.core_v1 import Event, Pod, Secret, Service
+from lightkube.types import CascadeType, PatchType
+
+from edgesdk.capture.clock import Backoff
+from edgesdk.errors import ProviderError, UsageError
+from edgesdk.fleet.providers.kubernetes.client import open_client
+from edgesdk.fleet.providers.kubernetes.kubeconfig import current_context, kubeconfig_files
+from edgesdk.fleet.providers.kubernetes.objects import Document
+from edgesdk.fleet.providers.kubernetes.pods import printable
+
+T = TypeVar("T")
+
+_KINDS: dict[str, Any] = {kind.__name__: kind for kind in (Event, Job, Pod, Secret, Service)}
+# For a response without a reason. 404 is left out: a proxy's must not pass for a Job that is gone.
+_REASONS = {
+    401: "Unauthorized",
+    403: "Forbidden",
+    408: "Timeout",
+    409: "Conflict",
+    410: "Gone",
+    429: "TooManyRequests",
+    500: "InternalError",
+    502: "ServiceUnavailable",
+    503: "ServiceUnavailable",
+    504: "Timeout",
+}
+_TRANSIENT = ("TooManyRequests", "InternalError", "ServiceUnavailable", "ServerTimeout", "Timeout")
+_EXPIRED = ("Expired", "Gone")
+_TRIES = 4
+_PATIENCE_S = 10.0  # the longest that one call waits for a server that throttles it
+_RETRY_S = 1.0  # the same for a server that fails
+_CREDENTIALS_S = 60.0  # token files rotate
+_RESYNC_S = 300.0
+_STABLE_S = 10.0  # a watch that ends sooner is restarted with a backoff
+_FAILURES = (httpx2.HTTPError, ConfigError, msgspec.MsgspecError, OSError, KeyError, ValueError)
+
+
+class KubernetesError(ProviderError):
+    """A failed API request. *status* is its HTTP status, or 0 if there was no response. *reason*
+    is the server's, such as ``AlreadyExists``, or empty."""
+
+    status = 0
+    reason = ""
+
+    @property
+    def is_refusal(self) -> bool:
+        """Returns whether the server rejected the request itself, so that a retry will not help."""
+        return self.status > 0 and self.reason not in (*_TRANSIENT, "Conflict")
+
+
+def unknown_fields(document: Document) -> list[str]:
+    """Returns the paths of the fields that Kubernetes would ignore. Raises UsageError for a value
+    of the wrong type."""
+
+    def lost(given: Any, kept: Any, path: str) -> Iterator[str]:
+        if isinstance(given, dict):
+            for key, value in given.items():
+                if key in kept:
+                    yield from lost(value, kept[key], f"{path}.{key}")
+                elif value is not None:
+                    yield f"{path}.{key}"[1:]
+        elif isinstance(given, list):
+            for index, pair in enumerate(zip(given, kept, strict=True)):
+                yield from lost(*pair, f"{path}[{index}]")
+
+    try:
+        return list(lost(document, _KINDS[document["kind"]].from_dict(document).to_dict(), ""))
+    except msgspec.ValidationError as error:
+        raise UsageError(f"kubernetes: invalid {document['kind']}: {error}") from None
+
+
+class KubernetesApi:
+    """Requests to one namespace, with retries. Thread-safe.
+
+    After a failure, calls fail at once until the server may be tried again, so that an outage does
+    not hold up their caller. Methods raise KubernetesError.
+
+    kubeconfig, namespace: see
+    :class:`~edgesdk.fleet.providers.kubernetes.objects.KubernetesSettings`.
+    timeout_s: of each request.
+    page: the number of objects in a page of a list.
+    """
+
+    def __init__(
+        self,
+        kubeconfig: str | None = None,
+        namespace: str | None = None,
+        *,
+        timeout_s: float = 5.0,
+        page: int = 500,
+    ) -> None:
+        self._kubeconfig, self._namespace = kubeconfig, namespace
+        self._timeout_s, self._page = timeout_s, page
+        self._lock = threading.Lock()
+        self._clients = [self.connect()]  # the one before the last may still be in use
+        self._connected_s = time.monotonic()
+        self.namespace: str = self._clients[0].namespace
+        self._backoff = Backoff(random.random, first=0.2, cap=5.0)
+        self._blocked: tuple[float, KubernetesError] = 0.0, KubernetesError("")
+
+    def connect(self) -> Client:
+        """Returns a new client with the current credentials, which the caller closes."""
+        files = kubeconfig_files(self._kubeconfig)
+        try:
+            return open_client(current_context(files), self._namespace, self._timeout_s)
+        except (*_FAILURES, httpx2.InvalidURL) as error:
+            remedy = "set KUBECONFIG to a file with which kubectl reaches the cluster"
+            if isinstance(error, PermissionError):  # as k3s installs its file
+                remedy = "copy it to a file that this user can read, and set KUBECONFIG to that"
+            source = ", ".join(files) or "the default kubeconfig"
+            raise KubernetesError(
+                f"kubernetes: cannot use {source}: {printable(error) or repr(error)}; {remedy}"
+            ) from None
+
+    def close(self) -> None:
+        with self._lock:
+            for client in self._clients:
+                client.close()
+
+    def get(self, kind: str, name: str) -> Document:
+        found = self._call(f"get {kind} {name}", lambda client: client.get(_KINDS[kind], name))
+        return dict(found.to_dict())
+
+    def create(self, document: Document) -> Document | None:
+        """Creates an object, and returns it; None if it exists, as after a lost response."""
+        made = _KINDS[document["kind"]].from_dict(document)
+        what = f"create {document['kind']} {made.metadata.name}"
+        found = self._call(what, lambda client: client.create(made), accept=("AlreadyExists",))
+        return None if found is None else dict(found.to_dict())
+
+    def patch(self, kind: str, name: str, change: Document) -> None:
+        """Applies a JSON merge patch, if the object exists."""
+        self._call(
+            f"patch {kind} {name}",
+            lambda client: client.patch(_KINDS[kind], name, change, patch_type=PatchType.MERGE),
+            accept=("NotFound",),
+        )
+
+    def delete(self, kind: str, name: str) -> None:
+        """Deletes an object, if it exists, after the objects that it owns."""
+        self._call(
+            f"delete {kind} {name}",
+            lambda client: client.delete(_KINDS[kind], name, cascade=CascadeType.FOREGROUND),
+            accept=("NotFound",),
+        )
+
+    def list(
+        self, kind: str, read: Callable[[Document], T], **selectors: Any
+    ) -> tuple[dict[str, T], str]:
+        """Returns what *read* makes of each object, by name, and the list's resource version.
+
+        *selectors* are lightkube's ``labels`` and ``fields``.
+        """
+
+        def whole(client: Client, page: int | None) -> tuple[dict[str, T], str]:
+            listed = client.list(_KINDS[kind], chunk_size=page, **selectors)
+            return {o.metadata.name: read(o.to_dict()) for o in listed}, listed.resourceVersion
+
+        what = f"list {kind}s"
+        # The continue token may expire. A list in one piece cannot expire.
+        found = self._call(what, lambda client: whole(client, self._page), accept=_EXPIRED)
+        return found or self._call(what, lambda client: whole(client, None))  # type: ignore[no-any-return]
+
+    def explained(self, what: str, error: Exception) -> KubernetesError:
+        """Returns the error of the request *what*, with its remedy."""
+        status, reason, remedy = 0, "", ""
+        if isinstance(error, ApiError):
+            status = error.status.code or 0
+            with suppress(AttributeError):  # an error in a watch has no response of its own
+                status = error.response.status_code
+            reason = printable(error.status.reason) or _REASONS.get(status, "")
+            why = f"{status} {printable(error.status.message) or reason}"
+            remedy = remedy_for(why) if reason == "Forbidden" else ""
+            if reason == "NotFound" and "namespaces" in why:
+                remedy = "; create the namespace, or name another with --namespace"
+            if reason == "Unauthorized":
+                remedy = "; the credentials have expired or are invalid: renew the kubeconfig"
+        elif isinstance(error, httpx2.TransportError):
+            why = f"the API server does not respond ({printable(error) or type(error).__name__})"
+        else:
+            why = f"{type(error).__name__}: {printable(error)}"
+        found = KubernetesError(
+            f"kubernetes: cannot {what} in namespace {self.namespace}: {why}{remedy}"
+        )
+        found.status, found.reason = status, reason
+        return found
+
+    def _client(self, *, fresh: bool) -> Client:
+        with self._lock:
+            if fresh or time.monotonic() - self._connected_s > _CREDENTIALS_S:
+                self._connected_s = time.monotonic()
+                with suppress(KubernetesError):  # the file is being replaced, or a plugin failed
+                    self._clients.append(self.connect())
+                while len(self._clients) > 2:
+                    self._clients.pop(0).close()
+            return self._clients[-1]
+
+    def _call(self, what: str, request: Callable[[Client], Any], accept: Sequence[str] = ()) -> Any:
+        """Returns the result of *request*, or None if it fails for a reason in *accept*."""
+        began_s, reason = time.monotonic(), ""
+        for attempt in range(_TRIES):
+            until_s, error = self._blocked
+            is_throttled = error.reason == "TooManyRequests"
+            patience_s = _PATIENCE_S if is_throttled else _RETRY_S if attempt else 0.0
+            if until_s > time.monotonic():
+                if until_s > began_s + patience_s:
+                    break
+                time.sleep(max(0.0, until_s - time.monotonic()))
+            try:
+                found = request(self._client(fresh=reason == "Unauthorized"))
+            except (*_FAILURES, RuntimeError) as cause:  # RuntimeError: the client was closed
+                error = self.explained(what, cause)
+                if error.reason in accept:
+                    return None
+                may_be_stale = error.reason == "Unauthorized" and reason != "Unauthorized"
+                if error.reason in _TRANSIENT or isinstance(cause, httpx2.TransportError):
+                    wait_s = _retry_after(cause) or self._backoff.next()
+                    self._blocked = time.monotonic() + wait_s, error
+                # A Conflict is a concurrent change, such as to the namespace's ResourceQuota.
+                elif error.reason != "Conflict" and not may_be_stale:
+                    raise error from None
+                reason = error.reason
+            else:
+                self._backoff.reset()
+                return found
+        raise error.with_traceback(None)
+
+
+def remedy_for(message: str) -> str:
+    """Returns the remedy for a refusal by admission or authorization, to append to it."""
+    if "quota" in message:
+        return "; raise the namespace's ResourceQuota, or plan for fewer or smaller machines"
+    if "cannot" in message and "resource" in message:
+        return "; grant the rules of the Role in deploy/helm/edgesdk/templates/rbac.yaml"
+    return ""
+
+
+def _retry_after(error: Exception) -> float:
+    """Returns the seconds for which the server asks to be left alone; 0 if it does not say."""
+    if not isinstance(error, ApiError):
+        return 0.0
+    header = error.response.headers.get("Retry-After", "")
+    stated = getattr(error.status.details, "retryAfterSeconds", None) or 0
+    return min(300.0, float(header if header.isdecimal() else stated))
+
+
+class Mirror(Generic[T]):
+    """A local copy of the objects of one *kind* that have *labels*, kept current by a watch.
+
+    While the API server is unreachable, it keeps what it last saw. The constructor lists the
+    objects, and raises KubernetesError. Thread-safe.
+
+    read: reduces an object to what matters.
+    changed: called on another thread when that changes.
+    told: receives a message when the watch fails, and when it works again.
+    """
+
+    def __init__(
+        self,
+        api: KubernetesApi,
+        kind: str,
+        labels: Mapping[str, str],
+        read: Callable[[Document], T],
+        changed: Callable[[], object],
+        told: Callable[[str], object],
+    ) -> None:
+        self._api, self._kind, self._labels = api, kind, dict(labels)
+        self._read, self._changed, self._told = read, changed, told
+        self._lock = threading.Lock()
+        self._objects: dict[str, T] = {}
+        self._closed, self._stale = threading.Event(), threading.Event()
+        self._failure: KubernetesError | None = None
+        self.listed_s = 0.0
+        """When the last complete list was requested, on the monotonic clock."""
+        version = self._list()
+        threading.Thread(target=self._run, args=(version,), name=kind, daemon=True).start()
+
+    def values(self) -> list[T]:
+        with self._lock:
+            return list(self._objects.values())
+
+    def refresh(self) -> None:
+        """Lists the objects again soon, because the watch seems to have missed one."""
+        self._stale.set()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._stale.set()
+
+    def _list(self) -> str:
+        asked_s = time.monotonic()
+        found, version = self._api.list(self._kind, self._read, labels=self._labels)
+        with self._lock:
+            is_new, self._objects, self.listed_s = found != self._objects, found, asked_s
+        if is_new:
+            self._changed()
+        return version
+
+    def _run(self, version: str | None) -> None:
+        backoff, said = Backoff(random.random, first=0.5, cap=10.0), None
+        while not self._closed.is_set():
+            began_s = time.monotonic()
+            try:
+                if version is None:
+                    version = self._list()
+                    if said is not None and said != "Forbidden":
+                        said = None
+                        self._told(f"kubernetes: {self._kind}s can be listed again")
+                self._follow(version)
+            except KubernetesError as error:
+                # A watch may break, or outlive its resource version, at any time.
+                if (version is None or error.reason == "Forbidden") and said != error.reason:
+                    said = error.reason
+                    self._told(f"{error}; the fleet keeps running")
+            version = None
+            if time.monotonic() - began_s > _STABLE_S:
+                backoff.reset()
+            else:
+                self._closed.wait(backoff.next())
+
+    def _follow(self, version: str) -> None:
+        """Applies changes since *version* until a new list is due.
+
+        The watch has a thread of its own, because it has no timeout and would not notice a
+        connection that died silently.
+        """
+        self._stale = stale = threading.Event()
+        failures: list[Exception] = []
+
+        def watch(client: Client) -> None:
+            try:
+                for action, found in client.watch(
+                    _KINDS[self._kind],
+                    labels=dict(self._labels),
+                    resource_version=version,
+                    server_timeout=int(_RESYNC_S) + 30,
+                ):
+                    facts = None if action == "DELETED" else self._read(found.to_dict())
+                    self._apply(found.metadata.name, facts, stale)
+            except (*_FAILURES, RuntimeError) as error:
+                failures.append(error)
+            finally:
+                stale.set()
+
+        with self._api.connect() as client:
+            threading.Thread(target=watch, args=(client,), name="watch", daemon=True).start()
+            if not self._closed.is_set():
+                stale.wait(_RESYNC_S)
+            with self._lock:
+                stale.set()
+            if failures:
+                raise self._api.explained(f"watch {self._kind}s", failures[0])
+
+    def _apply(self, name: str, facts: T | None, stale: threading.Event) -> None:
+        with self._lock:
+            if stale.is_set() or self._objects.get(name) == facts:
+                return
+            if facts is None:
+                del self._objects[name]
+            else:
+                self._objects[name] = facts
+        self._changed()

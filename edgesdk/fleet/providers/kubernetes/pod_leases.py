@@ -1,0 +1,116 @@
+"""Renews the leases of a fleet's agents, without the Kubernetes API."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from edgesdk.cluster.enrolment.lease import LeaseReply, LeaseRequest
+from edgesdk.errors import EdgeError, PeerError
+from edgesdk.fleet.providers.interface import Host, in_parallel
+from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
+
+log = logging.getLogger(__name__)
+
+AskPod = Callable[[Host, Any], Any]
+"""Sends a ``lease`` request to a host's agent, and to no other that has taken over its address."""
+
+_PEERS = 3  # agents learn of the others from these
+_RELEASES = 3
+
+
+@dataclass(slots=True)
+class _Contact:
+    """What an agent was last sent, and when."""
+
+    host: Host
+    at_s: float = -math.inf
+    sent: LeaseRequest = LeaseRequest()  # noqa: RUF009 (frozen)
+    leaves_s: float = math.inf
+    releases: int = 0
+
+
+class PodLeases:
+    """Contacts each agent every *every_s* seconds, with what it lacks: peers, the revocation list
+    and a renewed certificate. *changed* is called when an agent turns out to be leaving.
+
+    :meth:`renew` is called by one thread; the other methods are thread-safe.
+    """
+
+    def __init__(
+        self, authority: PodAuthority, ask: AskPod, every_s: float, changed: Callable[[], object]
+    ) -> None:
+        self._authority, self._ask = authority, ask
+        self._every_s, self._changed = every_s, changed
+        self._contacts: dict[str, _Contact] = {}
+
+    def leaves_s(self, machine: str) -> float:
+        """Returns when the agent said that it exits, on the monotonic clock; infinity if never."""
+        contact = self._contacts.get(machine)
+        return math.inf if contact is None else contact.leaves_s
+
+    def release(self, host: Host) -> bool:
+        """Tells an agent to exit; returns whether it answered."""
+        try:
+            self._ask(host, {"release": True})
+        except EdgeError:
+            return False
+        return True
+
+    def renew(self, hosts: Mapping[str, Host]) -> None:
+        """Renews the leases that are due, and releases agents that are no longer among *hosts*.
+
+        The agent of a pod that was deleted by force may otherwise run on for its grace period.
+        """
+        live = [hosts[name] for name in sorted(hosts) if hosts[name].live_address]
+        revoked, now_s = self._authority.revoked_der, time.monotonic()
+        peers: dict[str, tuple[tuple[str, int], ...]] = {}
+        for index, host in enumerate(live):
+            self._contacts.setdefault(host.id, _Contact(host)).host = host
+            before = live[max(0, index - _PEERS) : index]
+            peers[host.id] = tuple(other.address for other in before if other.address)
+
+        def contact(host: Host) -> None:
+            known = self._contacts[host.id]
+            if host.id in peers:
+                self._renew(known, peers[host.id], revoked)
+                return
+            known.releases += 1
+            if self.release(host) or known.releases >= _RELEASES:
+                del self._contacts[host.id]
+
+        due = [
+            known.host
+            for name, known in self._contacts.items()
+            if name not in peers or now_s - known.at_s >= self._every_s
+        ]
+        in_parallel(contact, due)
+
+    def _renew(self, known: _Contact, peers: tuple[tuple[str, int], ...], revoked: bytes) -> None:
+        known.at_s = asked_s = time.monotonic()
+        try:
+            certificates = self._authority.renewal(known.host.id)
+        except EdgeError as error:
+            log.warning("the certificate of %s cannot be renewed: %s", known.host.id, error)
+            certificates = b""
+        whole = LeaseRequest(peers=peers, revoked=revoked, certificates=certificates)
+        before = msgspec.structs.asdict(known.sent)
+        news = {k: v for k, v in msgspec.structs.asdict(whole).items() if v != before[k]}
+        try:
+            reply = msgspec.convert(self._ask(known.host, news), LeaseReply)
+        except (EdgeError, msgspec.ValidationError) as error:
+            # The fleet's own checks report an agent that does not respond.
+            is_refused = not isinstance(error, PeerError) or error.cause == "refused"
+            level = logging.WARNING if is_refused else logging.DEBUG
+            log.log(level, "the lease of %s was not renewed: %s", known.host.id, error)
+            return
+        known.sent = whole
+        if reply.leaves_in_s is not None:
+            known.leaves_s = asked_s + reply.leaves_in_s
+            self._changed()

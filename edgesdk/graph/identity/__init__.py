@@ -1,0 +1,1 @@
+"""Re-identifies people between cameras. Pure."""

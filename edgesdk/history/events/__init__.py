@@ -1,0 +1,1 @@
+"""Summarises stored results as events, and searches them."""

@@ -1,0 +1,185 @@
+"""Caches the events of each application and hour in ``APPLICATION.events``, beside its results.
+
+A cache names the result files that it was made from, and is ignored once they change. It can be
+deleted at any time. Its first two lines, a tag and a header, suffice to skip an hour in a search.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from edgesdk.capture.recording.files import locked_folder
+from edgesdk.errors import HistoryError
+from edgesdk.history.events.result_columns import PackedResults, columns_of, decode_lines
+from edgesdk.history.events.summary import EventSummary, highest, joined, summarise
+from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
+from edgesdk.history.store.hour_folders import results_of
+from edgesdk.support.files import write_atomically
+
+OUTLINE_PEAK_US = 300_000_000
+"""The resolution of the object counts in a header."""
+
+_TAG = EVENTS_TAG + b"1\n"
+_CHUNK_BYTES = 2 << 20  # a chunk holds the GIL for milliseconds only
+_PART_BYTES = 64 << 20
+_UNREADABLE = OSError, ValueError, msgspec.DecodeError
+
+
+class ResultFiles(NamedTuple):
+    """Names the results of *app* in the hour's *folder*.
+
+    *packed* has name, size and modification time of each Parquet file. *lines* is the size of the
+    JSON lines, which may still grow.
+    """
+
+    folder: str
+    app: str
+    packed: tuple[tuple[str, int, int], ...] = ()
+    lines: int = 0
+
+    def path(self, suffix: str) -> str:
+        return f"{self.folder}/{self.app}{suffix}"
+
+
+class CacheHeader(msgspec.Struct, frozen=True):
+    """Describes the cached events of an application's hour.
+
+    *read* counts the bytes of JSON lines that are included. The last of those lines begins at
+    *last_line* and has the CRC-32 *check*. *outline* has only the tracks that may continue in
+    another hour, and coarse peaks. *error* is why the results could not be read.
+    """
+
+    packed: tuple[tuple[str, int, int], ...] = ()
+    read: int = 0
+    last_line: int = 0
+    check: int = 0
+    labels: frozenset[str] = frozenset()
+    crossings: int = 0
+    tracks: int = 0
+    outline: EventSummary = EventSummary()
+    error: str = ""
+
+
+class CachedEvents(NamedTuple):
+    """Holds a whole cache file."""
+
+    header: CacheHeader = CacheHeader()
+    summary: EventSummary = EventSummary()
+
+
+_HEADER, _SUMMARY = msgspec.json.Decoder(CacheHeader), msgspec.json.Decoder(EventSummary)
+
+
+def result_files(folder: str) -> list[ResultFiles]:
+    """Returns the results in an hour's *folder*, by application; none if it has expired."""
+    found: dict[str, ResultFiles] = {}
+    for app, file in results_of(folder):
+        files = found.get(app) or ResultFiles(folder, app)
+        with suppress(OSError):  # packed meanwhile
+            status = os.stat(file)
+            if file.endswith(".parquet"):
+                entry = os.path.basename(file), status.st_size, status.st_mtime_ns
+                found[app] = files._replace(packed=(*files.packed, entry))
+            elif status.st_size:
+                found[app] = files._replace(lines=status.st_size)
+    return list(found.values())
+
+
+def read_header(files: ResultFiles) -> CacheHeader | None:
+    """Returns the header of the cache of *files*; None if it is missing or damaged."""
+    with suppress(*_UNREADABLE), open(files.path(EVENTS_SUFFIX), "rb") as stream:
+        return _header_in(stream)
+    return None
+
+
+def read_cache(files: ResultFiles) -> CachedEvents | None:
+    """Returns the cache of *files*; None if it is missing, damaged or outdated."""
+    with suppress(*_UNREADABLE), open(files.path(EVENTS_SUFFIX), "rb") as stream:
+        header = _header_in(stream)
+        if header is not None and applies_to(header, files):
+            return CachedEvents(header, _SUMMARY.decode(stream.read(_PART_BYTES)))
+    return None
+
+
+def _header_in(stream: BinaryIO) -> CacheHeader | None:
+    return _HEADER.decode(stream.readline(_PART_BYTES)) if stream.read(len(_TAG)) == _TAG else None
+
+
+def applies_to(header: CacheHeader, files: ResultFiles) -> bool:
+    """Returns whether *files* are those of *header*, apart from lines that were appended.
+
+    *header* may cover more lines than *files* had when they were listed.
+    """
+    if header.packed != files.packed:
+        return False
+    if not header.read:
+        return True
+    with suppress(OSError), open(files.path(".jsonl"), "rb") as stream:
+        stream.seek(header.last_line)
+        return zlib.crc32(stream.read(header.read - header.last_line)) == header.check
+    return False
+
+
+def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
+    """Returns the events of *files*, and reads only what *cached* lacks.
+
+    Without *cached*, packed results load DuckDB. Raises UsageError if it is missing, and OSError.
+    """
+    header, summary = cached or _of_packed(files)
+    if header.read < files.lines:
+        with open(files.path(".jsonl"), "rb") as stream:
+            while header.read < files.lines:
+                # The previous result is read again: a crossing's direction is its difference.
+                stream.seek(header.last_line)
+                lines = [stream.read(header.read - header.last_line)]
+                lines += [line for line in stream.readlines(_CHUNK_BYTES) if line[-1:] == b"\n"]
+                if len(lines) == 1:
+                    break
+                summary = joined(summary, summarise(columns_of(decode_lines(lines))))
+                read = header.last_line + sum(map(len, lines))
+                check = zlib.crc32(lines[-1])
+                header = replace(header, read=read, last_line=read - len(lines[-1]), check=check)
+    crossings = sum(event.crossing for event in summary.events)
+    peaks = highest(summary.peaks, OUTLINE_PEAK_US)
+    header = replace(
+        header,
+        labels=frozenset(event.label for event in summary.events),
+        crossings=crossings,
+        tracks=len(summary.events) - crossings,
+        outline=replace(summary, events=summary.open_tracks(), peaks=peaks),
+    )
+    return CachedEvents(header, summary)
+
+
+def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
+    """Writes the cache of *files*, unless results were deleted meanwhile. Raises OSError."""
+    file = Path(files.path(EVENTS_SUFFIX))
+    with locked_folder(file.parent):
+        now = next((one for one in result_files(files.folder) if one.app == files.app), None)
+        if now is None or not applies_to(cached.header, now) or file.is_symlink():
+            return
+        with suppress(FileNotFoundError), file.open("rb") as stream:
+            if not EVENTS_TAG.startswith(stream.read(len(EVENTS_TAG))):
+                return  # a file of the user
+        write_atomically(file, _TAG + b"\n".join(map(msgspec.json.encode, cached)))
+
+
+def _of_packed(files: ResultFiles) -> CachedEvents:
+    header = CacheHeader(files.packed)
+    if not files.packed:
+        return CachedEvents(header)
+    try:
+        packed = [PackedResults(Path(files.folder, name)) for name, *_ in files.packed]
+        if len(packed) == 1:
+            return CachedEvents(header, summarise(packed[0].columns()))
+        results = (result for one in packed for result in one.results())
+        return CachedEvents(header, summarise(columns_of(results)))
+    except HistoryError as error:
+        return CachedEvents(replace(header, error=str(error).partition("\n")[0][:500]))

@@ -1,0 +1,400 @@
+"""Searches a history folder for events and object counts, newest hour first."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from itertools import islice
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from edgesdk.errors import HistoryError
+from edgesdk.history.events.cache import (
+    OUTLINE_PEAK_US,
+    CachedEvents,
+    CacheHeader,
+    ResultFiles,
+    applies_to,
+    read_cache,
+    read_header,
+    result_files,
+    save_cache,
+    updated,
+)
+from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
+from edgesdk.history.events.result_worker import summarise_apart
+from edgesdk.history.events.summary import HIDDEN_US, Box, EventSummary, StoredEvent
+from edgesdk.history.store.archive import Archive
+
+HOUR_US = 3_600_000_000
+LATEST_US = 1 << 52
+MOST_EVENTS = 5000
+"""The largest page."""
+
+# A search that takes longer returns what it has, and where to continue.
+_SEARCH_SECONDS = 2.0
+_INLINE_BYTES = 4 << 20
+_BATCH_HOURS = 12
+# With more uncached results than this, the first page is sought in these latest periods.
+_BACKLOG_BYTES, _RECENT_US = 4 << 20, (40_000_000, 300_000_000)
+_HEADERS, _SUMMARIES = 10_000, 256
+
+_Text = Annotated[str, msgspec.Meta(max_length=1000)]
+_Time = Annotated[int, msgspec.Meta(ge=0, le=LATEST_US)]
+Position = tuple[_Time, _Text]
+"""The start time and id of an event. Events are listed in descending order of these."""
+
+
+class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """Selects events that begin from *start_us* up to *end_us*, and are listed after *before*."""
+
+    camera: _Text = ""
+    label: _Text = ""
+    kind: Literal["", "track", "crossing"] = ""
+    start_us: _Time = 0
+    end_us: _Time = LATEST_US
+    before: Position = (LATEST_US, "")
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MOST_EVENTS)] = 50
+
+    def selects(self, event: StoredEvent) -> bool:
+        """Returns whether *event* has the class, kind and start time that are sought."""
+        return (
+            self.start_us <= event.start_us < min(self.end_us, self.before[0] + 1)
+            and self.kind in ("", "crossing" if event.crossing else "track")
+            and (not self.label or event.label.casefold() == self.label.casefold())
+        )
+
+
+class EventRow(msgspec.Struct, kw_only=True):
+    """Describes a track or a line crossing. Times are UTC microseconds.
+
+    *best_us*, *score* and *box* (fractions of the frame) are of its best frame. *output* names the
+    line of a crossing. *video* is ``recorded``, ``none``, or ``private`` if the camera's ``frames``
+    setting keeps it from the requesting node.
+    """
+
+    id: _Text
+    node: _Text
+    camera: _Text
+    title: _Text = ""
+    app: _Text
+    output: _Text
+    kind: Literal["track", "crossing"]
+    label: _Text
+    track: int
+    direction: _Text
+    start_us: _Time
+    end_us: _Time
+    best_us: _Time
+    score: float
+    box: Box | None
+    video: Literal["recorded", "none", "private"] = "none"
+
+    @property
+    def position(self) -> Position:
+        return self.start_us, self.id
+
+
+class FoundEvents(NamedTuple):
+    """Holds a page. The search continues after *next*, which is None at the end.
+
+    *labels* are the classes in the hours that were searched, and *notes* name unreadable files.
+    """
+
+    events: list[EventRow]
+    next: Position | None
+    labels: set[str]
+    notes: list[str]
+
+
+class EventIndex:
+    """Reads events through their caches, and updates those that are outdated. Thread-safe.
+
+    *owns* returns whether this node may write to a camera's folder. Methods raise HistoryError.
+    """
+
+    def __init__(self, archive: Archive, owns: Callable[[str], bool]) -> None:
+        self._archive, self._owns = archive, owns
+        self._lock, self._reading = threading.Lock(), threading.Lock()
+        self._headers: dict[ResultFiles, CacheHeader] = {}
+        self._summaries: dict[tuple[str, str], CachedEvents] = {}
+
+    def search(self, query: EventQuery, cameras: Sequence[str], node: str) -> FoundEvents:
+        """Returns a page of the events of *cameras*, which are folder names, on *node*."""
+        until = time.monotonic() + _SEARCH_SECONDS
+        end_us = min(query.end_us, query.before[0] + 1)
+        hours = self._hours(cameras, query.start_us, end_us)
+        lacks = cache(partial(self._lacks, query.label.casefold()))
+        if recent := self._recent(query, hours, node, lacks):
+            return recent
+        oldest_us = min(hours, default=0)
+        found: list[EventRow] = []
+        labels: set[str] = set()
+        notes: list[str] = []
+        for begins_us, folders in hours.items():
+            matches: list[tuple[ResultFiles, StoredEvent]] = []
+            for files in _files_in(folders):
+                if lacks(files):
+                    continue
+                # Reading ahead pays only once the newest hour has not filled the page.
+                is_first = begins_us == next(iter(hours))
+                older = (f for at, f in hours.items() if at <= begins_us)
+                header = self._header(files, islice(older, 2 if is_first else _BATCH_HOURS))
+                labels |= header.labels
+                notes += [header.error] if header.error else []
+                matches += ((files, one) for one in self._matching(files, header, query, begins_us))
+            for row, files, event in _newest(node, matches, query)[: query.limit + 1 - len(found)]:
+                row.end_us = self._end_of(event, files, begins_us)
+                found.append(row)
+            if len(found) > query.limit:
+                return FoundEvents(found[:-1], found[-2].position, labels, notes)
+            has_more = begins_us != oldest_us and (begins_us, "") < query.before
+            if has_more and time.monotonic() > until:
+                return FoundEvents(found, (begins_us, ""), labels, notes)
+        return FoundEvents(found, None, labels, notes)
+
+    def peaks(
+        self, cameras: Sequence[str], start_us: int, end_us: int, step_us: int
+    ) -> tuple[dict[str, list[tuple[int, int]]], bool]:
+        """Returns times and counts of the fullest frames by camera, at least every *step_us*, and
+        whether all hours could be read in time."""
+        until = time.monotonic() + _SEARCH_SECONDS
+        hours = self._hours(cameras, start_us, end_us)
+        found: dict[str, list[tuple[int, int]]] = {}
+        for begins_us, folders in hours.items():
+            if time.monotonic() > until:
+                return found, False
+            for files in _files_in(folders):
+                older = (f for at, f in hours.items() if at <= begins_us)
+                summary = self._header(files, islice(older, _BATCH_HOURS)).outline
+                if summary.peaks and step_us < OUTLINE_PEAK_US:
+                    summary = self._cached(files).summary
+                inside = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
+                found.setdefault(_camera(files), []).extend(inside)
+        return found, True
+
+    def _recent(
+        self,
+        query: EventQuery,
+        hours: Mapping[int, list[str]],
+        node: str,
+        lacks: Callable[[ResultFiles], bool],
+    ) -> FoundEvents | None:
+        """Returns a first page from the last minutes alone, if the caches are far behind."""
+        if query.before[0] < LATEST_US or query.end_us < LATEST_US or not hours:
+            return None
+        top_us = next(iter(hours))
+        pipelines: dict[tuple[str, str], list[ResultFiles]] = {}
+        for folder in hours[top_us]:
+            for files in _files_in([folder, _other_hour(folder, top_us - HOUR_US)]):
+                pipelines.setdefault((_camera(files), files.app), []).append(files)
+        headers = {files: self._stored_header(files) for one in pipelines.values() for files in one}
+        unread = [files.lines - (header.read if header else 0) for files, header in headers.items()]
+        if sum(unread) <= _BACKLOG_BYTES or all(lacks(files) for files in headers if files.lines):
+            return None
+        # Cameras that have stopped before the newest hour may still have the latest events.
+        for files in _files_in(hours.get(top_us - HOUR_US, ())):
+            pipelines.setdefault((_camera(files), files.app), [files])
+        last_us = max(newest_us(one[0]) for one in pipelines.values())
+        is_slow = max(unread) > _INLINE_BYTES
+        for since_us in (last_us - span_us for span_us in _RECENT_US[: 1 + is_slow]):
+            recent: list[tuple[ResultFiles, StoredEvent]] = []
+            for one in pipelines.values():
+                events = events_since(one, since_us)
+                if events is None or since_us - HIDDEN_US < top_us - HOUR_US:
+                    return None
+                recent += ((one[0], event) for event in events)
+            matches = [one for one in recent if query.selects(one[1])]
+            rows = [row for row, *_ in _newest(node, matches, query)]
+            labels = {event.label for _, event in recent}
+            labels = labels.union(*(header.labels for header in headers.values() if header))
+            if len(rows) > query.limit:
+                return FoundEvents(rows[: query.limit], rows[query.limit - 1].position, labels, [])
+            if rows and is_slow:
+                return FoundEvents(rows, (since_us, ""), labels, [])
+        return None
+
+    def _lacks(self, label: str, files: ResultFiles) -> bool:
+        """Returns True if *files* have uncached lines, and certainly no event of class *label*."""
+        if not label or not files.lines:
+            return False
+        header = self._stored_header(files) or CacheHeader()
+        return (
+            header.packed == files.packed
+            and files.lines - header.read > _INLINE_BYTES // 64
+            and label not in map(str.casefold, header.labels)
+            and not may_mention(files, header.read, label)
+        )
+
+    def _stored_header(self, files: ResultFiles) -> CacheHeader | None:
+        """Returns the most advanced header that applies to *files*, and reads no results."""
+        kept = self._summaries.get((files.folder, files.app))
+        found = (one for one in (kept and kept.header, read_header(files)) if one)
+        valid = (header for header in found if applies_to(header, files))
+        return max(valid, key=lambda header: header.read, default=None)
+
+    def _hours(self, cameras: Sequence[str], start_us: int, end_us: int) -> Mapping[int, list[str]]:
+        found: dict[int, list[str]] = {}
+        for camera in cameras:
+            for begins_ns, folder in self._archive.hour_paths(camera):
+                if start_us - HOUR_US < begins_ns // 1000 < end_us:
+                    found.setdefault(begins_ns // 1000, []).append(folder)
+        return dict(sorted(found.items(), reverse=True))
+
+    def _matching(
+        self, files: ResultFiles, header: CacheHeader, query: EventQuery, begins_us: int
+    ) -> Iterator[StoredEvent]:
+        """Yields the events of *query* that begin in *files*."""
+        label = query.label.casefold()
+        counts = {"track": header.tracks, "crossing": header.crossings}
+        if not counts.get(query.kind, sum(counts.values())):
+            return
+        if label and label not in map(str.casefold, header.labels):
+            return
+        begun: list[StoredEvent] = []
+        if header.outline.events:
+            before = self._outline(files, begins_us - HOUR_US)
+            begun = before.events if before.is_continued_by(header.outline) else []
+        for event in self._cached(files).summary.events:
+            if query.selects(event) and not any(other.is_continued_by(event) for other in begun):
+                yield event
+
+    def _end_of(self, event: StoredEvent, files: ResultFiles, begins_us: int) -> int:
+        """Follows a track through the next hours, and returns when it was last seen."""
+        outline = self._header(files).outline
+        while event in outline.events:
+            begins_us += HOUR_US
+            before, outline = outline, self._outline(files, begins_us)
+            later = next(filter(event.is_continued_by, outline.events), None)
+            if later is None or not before.is_continued_by(outline):
+                break
+            event = later
+        return event.end_us
+
+    def _outline(self, like: ResultFiles, begins_us: int) -> EventSummary:
+        """Returns the outline of the same camera and application in another hour."""
+        for files in result_files(_other_hour(like.folder, begins_us)):
+            if files.app == like.app:
+                same_hour = self._archive.root.glob(f"*/{_hour_name(begins_us)}")
+                everywhere = ([str(folder)] for folder in same_hour)
+                return self._header(files, everywhere).outline
+        return EventSummary()
+
+    def _header(self, files: ResultFiles, soon: Iterable[list[str]] = ()) -> CacheHeader:
+        header = self._headers.get(files) or read_header(files)
+        if header is None or header.read < files.lines or not applies_to(header, files):
+            return self._cached(files, soon).header
+        self._remember(files, header)
+        return header
+
+    def _cached(self, files: ResultFiles, soon: Iterable[list[str]] = ()) -> CachedEvents:
+        """Returns the current events of *files*. If that takes a subprocess, it also reads the
+        folders that are needed *soon*."""
+        cached = self._known(files)
+        if _is_expensive(files, cached):
+            with self._reading:
+                if _is_expensive(files, self._known(files)):
+                    others = (one for hour in soon for path in hour for one in result_files(path))
+                    self._read_apart([files, *(one for one in others if one != files)])
+            cached = self._known(files) or CachedEvents()
+        elif cached is None or cached.header.read < files.lines:
+            try:
+                cached = updated(files, cached)
+            except FileNotFoundError:  # packed or deleted meanwhile
+                return cached or CachedEvents()
+            except OSError as error:
+                raise HistoryError(f"{error.filename}: {error.strerror}") from None
+            self._keep(files, cached)
+        return cached
+
+    def _known(self, files: ResultFiles) -> CachedEvents | None:
+        kept = self._summaries.get((files.folder, files.app))
+        if kept is not None and not applies_to(kept.header, files):
+            kept = None
+        if kept is not None and files.lines - kept.header.read <= _INLINE_BYTES:
+            return kept
+        return read_cache(files) or kept
+
+    def _read_apart(self, wanted: Sequence[ResultFiles]) -> None:
+        missing = [one for one in wanted if _is_expensive(one, self._known(one))][: _SUMMARIES // 2]
+        for files, cached in zip(missing, summarise_apart(missing, _SEARCH_SECONDS), strict=False):
+            self._keep(files, cached)
+            if self._owns(_camera(files)):
+                with suppress(OSError):  # on a full or read-only disk, memory is the only cache
+                    save_cache(files, cached)
+
+    def _keep(self, files: ResultFiles, cached: CachedEvents) -> None:
+        self._remember(files, cached.header)
+        with self._lock:
+            self._summaries.pop((files.folder, files.app), None)
+            self._summaries[files.folder, files.app] = cached
+            if len(self._summaries) > _SUMMARIES:
+                del self._summaries[next(iter(self._summaries))]
+
+    def _remember(self, files: ResultFiles, header: CacheHeader) -> None:
+        with self._lock:
+            if not files.lines:
+                self._headers[files] = header
+            if len(self._headers) > _HEADERS:
+                del self._headers[next(iter(self._headers))]
+
+
+def _is_expensive(files: ResultFiles, cached: CachedEvents | None) -> bool:
+    if cached is None:
+        return bool(files.packed) or files.lines > _INLINE_BYTES
+    return files.lines - cached.header.read > _INLINE_BYTES
+
+
+def _files_in(folders: Iterable[str]) -> Iterator[ResultFiles]:
+    return (files for folder in folders for files in result_files(folder))
+
+
+def _hour_name(begins_us: int) -> str:
+    return time.strftime("%Y-%m-%d/%H", time.gmtime(begins_us // 1_000_000))
+
+
+def _other_hour(folder: str, begins_us: int) -> str:
+    return f"{folder.rsplit('/', 2)[0]}/{_hour_name(begins_us)}"
+
+
+def _newest(
+    node: str, matches: Iterable[tuple[ResultFiles, StoredEvent]], query: EventQuery
+) -> list[tuple[EventRow, ResultFiles, StoredEvent]]:
+    """Returns the *matches* that follow the previous page, in order and each once."""
+    rows: dict[tuple[object, ...], tuple[EventRow, ResultFiles, StoredEvent]] = {}
+    for files, event in matches:
+        row = _row(node, files, event)
+        # Applications that share a tracker report the same track.
+        line = event.crossing and event.outputs
+        key = row.camera, line, event.track, event.start_us, event.box
+        rows.setdefault(key, (row, files, event))
+    later = (one for one in rows.values() if one[0].position < query.before)
+    return sorted(later, key=lambda one: one[0].position, reverse=True)
+
+
+def _camera(files: ResultFiles) -> str:
+    return files.folder.rsplit("/", 3)[1]
+
+
+def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
+    camera, output = _camera(files), event.outputs[0][:200]
+    return EventRow(
+        id=f"{node}/{camera}/{files.app}/{output}/{event.track}/{event.start_us}",
+        node=node,
+        camera=camera,
+        app=files.app,
+        output=output,
+        kind="crossing" if event.crossing else "track",
+        label=event.label[:1000],
+        track=event.track,
+        direction=event.direction,
+        start_us=event.start_us,
+        end_us=event.end_us,
+        best_us=event.best_us,
+        score=event.score,
+        box=event.box,
+    )

@@ -1,0 +1,294 @@
+"""Reads the parts of stored results that events and overlays need, from both file formats."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import numpy as np
+
+from edgesdk.errors import HistoryError
+from edgesdk.history.events.summary import Box, Column, Mention, ResultColumns, Sightings
+from edgesdk.history.sql.result_sql import column_names, connect, parquet_source, read_metadata
+from edgesdk.history.store.column_types import (
+    BUILT_IN,
+    JSON,
+    ColumnType,
+    ListType,
+    StructType,
+    sql_name,
+)
+from edgesdk.support.child import Child, ChildFailure, ChildTimeout
+
+T = TypeVar("T")
+
+_Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
+_TIMEOUT_S = 60.0
+_HEAD = ("incarnation", "sequence", "width", "height")
+
+
+class StoredItem(msgspec.Struct, gc=False):
+    """Holds a detection. *box* is None for the items of a classification."""
+
+    box: Box | None = None
+    score: float = 0.0
+    label: str = ""
+    track_id: _Number | None = None
+
+
+class StoredOutput(msgspec.Struct, gc=False):
+    """Holds the fields of detections, ``count`` and ``line_count``; others have none of them."""
+
+    items: list[StoredItem] | None = None
+    new: list[_Number] | None = None
+    total: _Number = 0
+    crossed: list[_Number] | None = None
+    came_in: _Number = msgspec.field(default=0, name="in")
+    went_out: _Number = msgspec.field(default=0, name="out")
+
+
+class _Captured(msgspec.Struct, gc=False):
+    utc_ns: _Number
+
+
+class ResultLine(msgspec.Struct, gc=False):
+    """Holds a stored result, with its outputs still encoded."""
+
+    captured: _Captured
+    incarnation: _Number = 0
+    sequence: _Number = 0
+    width: _Number = 0
+    height: _Number = 0
+    state: str = "ok"
+    reason: str | None = None
+    outputs: dict[str, msgspec.Raw] | None = None
+
+    def decoded_outputs(self) -> Iterator[tuple[str, StoredOutput]]:
+        """Yields the outputs by name, without those that custom operators gave another shape."""
+        for name, data in (self.outputs or {}).items():
+            try:
+                yield name, _OUTPUT.decode(data)
+            except msgspec.DecodeError:  # noqa: PERF203
+                continue
+
+
+_LINE, _OUTPUT = msgspec.json.Decoder(ResultLine), msgspec.json.Decoder(StoredOutput)
+
+
+def decode_lines(lines: Iterable[bytes]) -> Iterator[ResultLine]:
+    """Yields the results in JSON *lines*, and skips those that a crash has torn."""
+    for line in lines:
+        try:
+            yield _LINE.decode(line)
+        except (msgspec.DecodeError, ValueError, RecursionError):  # noqa: PERF203
+            continue
+
+
+def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
+    """Returns the columns of the *results* that have outputs."""
+    ordered = sorted((one for one in results if one.outputs), key=lambda one: one.captured.utc_ns)
+    frames, mentions = [], []
+    tracks: dict[str, list[tuple[int, StoredItem]]] = {}
+    lines: dict[str, Column] = {}
+    for frame, result in enumerate(ordered):
+        objects = counted = 0
+        for name, output in result.decoded_outputs():
+            if output.items and output.items[0].box:
+                objects = max(objects, len(output.items))
+                tracked = [(frame, i) for i in output.items if i.track_id is not None and i.box]
+                tracks.setdefault(name, []).extend(tracked)
+            elif output.new is not None:
+                counted += output.total
+                mentions += [Mention(frame, name, track, False) for track in output.new]
+            elif output.crossed is not None:
+                counted += output.came_in + output.went_out
+                if name not in lines:
+                    lines[name] = np.zeros((len(ordered), 2), np.int64)
+                lines[name][frame] = output.came_in, output.went_out
+                mentions += [Mention(frame, name, track, True) for track in output.crossed]
+        head = result.incarnation, result.sequence, result.width, result.height
+        frames.append((result.captured.utc_ns // 1000, *head, objects, counted % (1 << 62)))
+    table = np.array(frames, np.int64).reshape(-1, 7).T
+    sightings = {name: _sightings(rows) for name, rows in tracks.items() if rows}
+    return ResultColumns._make((*table, sightings, lines, mentions))
+
+
+def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
+    codes: dict[str, int] = {}
+    return Sightings(
+        np.array([frame for frame, _ in rows]),
+        np.array([item.track_id for _, item in rows]),
+        np.array([codes.setdefault(item.label, len(codes)) for _, item in rows]),
+        np.array([item.score for _, item in rows]),
+        np.array([item.box for _, item in rows]),
+        list(codes),
+    )
+
+
+@cache
+def _database() -> Any:
+    return connect(threads=1)  # so that every query returns a file's rows in the same order
+
+
+class PackedResults:
+    """Reads a Parquet file that :func:`~edgesdk.history.sql.packing.pack_file` wrote.
+
+    It loads DuckDB, so a node uses it only in a subprocess. Not thread-safe. Raises UsageError
+    without DuckDB, and HistoryError if the file is damaged.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        database = _database()
+        import duckdb
+
+        try:
+            outputs = read_metadata(database, str(file)).outputs
+        except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
+            raise HistoryError(f"{file} cannot be read: {error}") from None
+        self._types = {column: outputs[name] for name, column in column_names(outputs).items()}
+        self._detections = self._having("detections")
+        self._counts = self._having("count")
+        self._lines = self._having("line_count")
+        regular = {*self._detections, *self._counts, *self._lines}
+        # Outputs that have those shapes in some records only.
+        self._irregular = [
+            name
+            for name, one in self._types.items()
+            if name not in regular and _may_hold_events(one)
+        ]
+
+    def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> Iterator[ResultLine]:
+        """Yields the results from *start_ns* up to *end_ns*. Slower than :meth:`columns`."""
+        names = [*self._detections, *self._counts, *self._lines, *self._irregular]
+        selected = ["epoch_us(time)", *_HEAD, "state", "reason"]
+        selected += [f"to_json({sql_name(name)})" for name in names]
+        span = f"WHERE epoch_us(time) >= {start_ns // 1000} AND epoch_us(time) * 1000 < {end_ns}"
+        for row in self._select(", ".join(selected), span).fetchall():
+            outputs = {n: msgspec.Raw(v) for n, v in zip(names, row[7:], strict=True) if v}
+            incarnation, sequence, width, height = (number or 0 for number in row[1:5])
+            captured = _Captured(row[0] * 1000)
+            yield ResultLine(
+                captured, incarnation, sequence, width, height, row[5], row[6], outputs
+            )
+
+    def columns(self) -> ResultColumns:
+        """Returns the columns of all results that have outputs."""
+        if self._irregular:
+            return columns_of(self.results())
+        totals = [f"coalesce({sql_name(name)}.total, 0)" for name in self._counts]
+        lines = [
+            f'coalesce({sql_name(n)}."{way}", 0)' for n in self._lines for way in ("in", "out")
+        ]
+        lengths = [f"len({sql_name(name)}.items)" for name in self._detections]
+        present = [f"{sql_name(name)} IS NOT NULL" for name in self._types]
+        *head, has_outputs = self._arrays(
+            "epoch_us(time)",
+            *(f"coalesce({name}, 0)" for name in _HEAD),
+            f"greatest({', '.join(['0', *lengths])})",
+            " + ".join(["0", *totals, *lines]),
+            *lines,
+            " OR ".join(["false", *present]),
+        )
+        order = np.flatnonzero(has_outputs)
+        order = order[np.argsort(head[0][order], kind="stable")]
+        frame_of = np.zeros(len(has_outputs), np.int64)
+        frame_of[order] = np.arange(len(order))
+        table = [column[order].astype(np.int64) for column in head]
+        counts = {
+            name: np.stack(table[7 + 2 * at : 9 + 2 * at], axis=1)
+            for at, name in enumerate(self._lines)
+        }
+        tracks = {name: self._sightings(name, frame_of) for name in self._detections}
+        mentions = [
+            Mention(int(frame_of[row]), name, int(track), field == "crossed")
+            for field, names in (("new", self._counts), ("crossed", self._lines))
+            for name in names
+            for row, track in zip(
+                *self._arrays("file_row_number", f'unnest({sql_name(name)}."{field}")'), strict=True
+            )
+        ]
+        return ResultColumns._make((*table[:7], tracks, counts, mentions))
+
+    def _sightings(self, output: str, frame_of: Column) -> Sightings:
+        items = f"SELECT file_row_number AS row, unnest({sql_name(output)}.items) AS item"
+        corners = ", ".join(f"coalesce(item.box[{at}], 0)" for at in range(1, 5))
+        found = self._run(
+            f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "
+            f"{corners} FROM ({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
+        )
+        rows, track, label, score, *box = found.fetchnumpy().values()
+        order = np.argsort(frame_of[rows], kind="stable")
+        codes: dict[str, int] = {}
+        coded = np.array([codes.setdefault(one, len(codes)) for one in label.tolist()], np.int64)
+        columns = frame_of[rows], track, coded, score, np.stack(box, axis=1)
+        return Sightings._make((*(np.asarray(column)[order] for column in columns), list(codes)))
+
+    def _having(self, kind: str) -> list[str]:
+        """Returns the columns with the fields of the built-in *kind*, and perhaps more."""
+        declared = BUILT_IN[kind]
+        return [name for name, one in self._types.items() if _includes(one, declared)]
+
+    @property
+    def _source(self) -> str:
+        return parquet_source([str(self._file)], ", file_row_number=true")
+
+    def _arrays(self, *expressions: str) -> list[Column]:
+        named = ", ".join(f"{one} AS c{at}" for at, one in enumerate(expressions))
+        return [np.asarray(column) for column in self._select(named).fetchnumpy().values()]
+
+    def _select(self, columns: str, rest: str = "") -> Any:
+        return self._run(f"SELECT {columns} FROM {self._source} {rest}")
+
+    def _run(self, sql: str) -> Any:
+        database = _database()
+        import duckdb
+
+        try:
+            return database.execute(sql)
+        except duckdb.Error as error:
+            raise HistoryError(f"{self._file} cannot be read: {error}") from None
+
+
+def _includes(column: ColumnType, declared: ColumnType) -> bool:
+    if isinstance(column, ListType) and isinstance(declared, ListType):
+        return _includes(column.item, declared.item)
+    if isinstance(column, StructType) and isinstance(declared, StructType):
+        return all(_includes(column.fields.get(n), one) for n, one in declared.fields.items())
+    return column == declared
+
+
+def _may_hold_events(column: ColumnType) -> bool:
+    if not isinstance(column, StructType):
+        return column == JSON
+    has_fields = bool(column.fields.keys() & {"items", "new", "crossed"})
+    return has_fields and not _includes(column, BUILT_IN["classification"])
+
+
+def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
+    """Returns the results of a short period in each packed file, which a subprocess reads. Raises
+    HistoryError."""
+    if not files:
+        return []
+    request = list(map(str, files)), start_ns, end_ns
+    return ask_reader(f"{__name__}:_read_period", request, list[list[ResultLine]])
+
+
+def _read_period(request: bytes) -> bytes:
+    files, *span = msgspec.json.decode(request, type=tuple[list[str], int, int])
+    return msgspec.json.encode([list(PackedResults(Path(file)).results(*span)) for file in files])
+
+
+def ask_reader(function: str, request: object, reply_type: type[T]) -> T:
+    """Calls *function* in a :class:`~edgesdk.support.child.Child`, with JSON. Raises
+    HistoryError."""
+    try:
+        reply = Child(function).call(msgspec.json.encode(request), _TIMEOUT_S)
+    except ChildTimeout:
+        raise HistoryError("reading the stored results timed out after a minute") from None
+    except (ChildFailure, OSError) as error:
+        raise HistoryError(f"the stored results were not read: {error}") from None
+    return msgspec.json.decode(reply, type=reply_type)

@@ -1,0 +1,130 @@
+"""Reads results in a subprocess, where DuckDB's memory and long scans do not affect the node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from edgesdk.errors import EdgeError, HistoryError
+from edgesdk.history.events.cache import (
+    CachedEvents,
+    ResultFiles,
+    applies_to,
+    read_cache,
+    read_header,
+    result_files,
+    save_cache,
+    updated,
+)
+from edgesdk.history.events.result_columns import ask_reader
+from edgesdk.history.store.line_types import line_types
+
+# Fewer new results than this are read when they are requested.
+_BEHIND_BYTES = 256 << 10
+# `-m` would put the working directory first in the path.
+_REFRESH = f"import sys; sys.path = [p for p in sys.path if p]; from {__name__} import main; main()"
+
+
+class _Summarise(msgspec.Struct, tag=True):
+    files: list[ResultFiles]
+    seconds: float
+
+
+class _Refresh(msgspec.Struct, tag=True):
+    folders: list[str]
+    parent: int
+
+
+def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
+    """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
+    first. Raises HistoryError."""
+    found: list[CachedEvents] = ask_reader(
+        f"{__name__}:_summarise", _Summarise(list(files), seconds), list[CachedEvents]
+    )
+    return found
+
+
+def _is_behind(files: ResultFiles) -> bool:
+    """Returns whether the cache of *files* is worth updating ahead of a request."""
+    header = read_header(files)
+    if header is None or not applies_to(header, files):
+        return bool(files.packed) or files.lines > _BEHIND_BYTES
+    return files.lines - header.read > _BEHIND_BYTES
+
+
+def refresh_hour(folder: str) -> None:
+    """Updates the caches in an hour's *folder*, in this process."""
+    for files in filter(_is_behind, result_files(folder)):
+        with suppress(EdgeError, OSError):  # a request for these events reports it
+            save_cache(files, updated(files, read_cache(files)))
+            if files.lines:
+                line_types(files.path(".jsonl"), remember=True)
+
+
+class CacheRefresher:
+    """Updates event caches ahead of requests, in a subprocess of low priority. For one thread."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._current: dict[str, int] = {}  # the modification times of folders that need nothing
+
+    def start(self, folders: Sequence[str]) -> None:
+        """Starts on those hours' *folders* that need it, in order, unless it is still busy."""
+        if self._process is not None and self._process.poll() is None:
+            return
+        known, self._current = self._current, {}
+        for at, folder in enumerate(folders):
+            with suppress(OSError):
+                changed_ns = os.stat(folder).st_mtime_ns
+                found = [] if known.get(folder) == changed_ns else result_files(folder)
+                if any(map(_is_behind, found)):
+                    self._current = known | self._current
+                    self._launch([one for one in folders[at:] if one == folder or one not in known])
+                    return
+                if not any(files.lines for files in found):  # appending leaves a folder's time
+                    self._current[folder] = changed_ns
+
+    def close(self) -> None:
+        """Ends the subprocess."""
+        if self._process is not None:
+            self._process.kill()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(0.2)
+
+    def _launch(self, folders: list[str]) -> None:
+        self._process = subprocess.Popen([sys.executable, "-c", _REFRESH], stdin=subprocess.PIPE)
+        assert self._process.stdin is not None
+        with self._process.stdin as pipe:
+            pipe.write(msgspec.json.encode(_Refresh(folders, os.getpid())))
+
+
+def _summarise(data: bytes) -> bytes:
+    request = msgspec.json.decode(data, type=_Summarise)
+    answer: list[CachedEvents] = []
+    until = time.monotonic() + request.seconds
+    for files in request.files:
+        if answer and time.monotonic() > until:
+            break
+        try:
+            answer.append(updated(files, read_cache(files)))
+        except FileNotFoundError:  # packed or deleted meanwhile
+            answer.append(CachedEvents())
+        except OSError as error:
+            raise HistoryError(str(error)) from None
+    return msgspec.json.encode(answer)
+
+
+def main() -> None:
+    """Updates the caches that standard input names."""
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Refresh)
+    os.nice(10)
+    for folder in request.folders:
+        if os.getppid() != request.parent:
+            return
+        refresh_hour(folder)

@@ -1,0 +1,1 @@
+"""Runs applications over recordings and stored values."""

@@ -1,0 +1,134 @@
+"""Replays an application's graph over stored values to get each operator's output at a
+given time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.readers.recordings import frame_of
+from edgesdk.core.sampling import KeyframeClock
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+from edgesdk.history.store.values import ValueReader
+from edgesdk.runtime.pipeline.stages import StageGraph
+from edgesdk.runtime.pipeline.stored_values import keys_of
+from edgesdk.values import Detections
+
+
+class EvaluatedFrame(NamedTuple):
+    """Holds the operators' values for a frame by index, and the gate that *held* it, if any.
+
+    *usual* is the median score of each label's best detection in the preceding frames. *regions*
+    holds the regions of detectors that run on regions, by operator index. *damage* names a file of
+    stored values that could not be read.
+    """
+
+    info: FrameInfo
+    held: PlannedOperator | None
+    values: dict[int, Any]
+    usual: dict[str, float]
+    regions: Mapping[int, Detections] = MappingProxyType({})
+    damage: str = ""
+
+    @property
+    def detections(self) -> dict[int, Detections]:
+        """Returns the values that are detections."""
+        return {i: value for i, value in self.values.items() if isinstance(value, Detections)}
+
+
+def evaluate(
+    plan: ExecutionPlan, camera: str, folder: Path, rows: NDArray[np.void], moment_ns: int
+) -> EvaluatedFrame:
+    """Evaluates the frame nearest to *moment_ns* (UTC) that *plan* processed or held.
+
+    *rows* are the camera's frames before and around it in *folder*, at least one. Operators whose
+    values are not stored, or that need pixels, have no value.
+    """
+    graph, stored = StageGraph(plan, camera), ValueReader(folder)
+    best: dict[str, list[float]] = {}
+    nearest: EvaluatedFrame | None = None
+    try:
+        for frame in _frames(graph, rows, stored):
+            apart = abs(frame.info.capture_utc_ns - moment_ns)
+            looked = bool(frame.values or frame.held)
+            if nearest is None or (looked, -apart) > (
+                bool(nearest.values or nearest.held),
+                -abs(nearest.info.capture_utc_ns - moment_ns),
+            ):
+                nearest = frame
+            for value in frame.detections.values():
+                for label in set(value.labels):
+                    scores = [
+                        s for s, one in zip(value.scores, value.labels, strict=True) if one == label
+                    ]
+                    best.setdefault(label, []).append(float(max(scores)))
+    finally:
+        stored.close()
+    assert nearest is not None
+    usual = {label: float(np.median(scores)) for label, scores in best.items()}
+    return nearest._replace(usual=usual, damage=stored.damage)
+
+
+def evaluate_all(
+    plan: ExecutionPlan, camera: str, folder: Path, rows: NDArray[np.void]
+) -> list[EvaluatedFrame]:
+    """Evaluates each of *rows*, as :func:`evaluate` does."""
+    with closing(ValueReader(folder)) as stored:
+        return list(_frames(StageGraph(plan, camera), rows, stored))
+
+
+def _frames(
+    graph: StageGraph, rows: NDArray[np.void], stored: ValueReader
+) -> Iterator[EvaluatedFrame]:
+    nothing = FrameView(np.zeros((1, 1, 3), np.uint8))
+    keyframes = KeyframeClock()
+    for row in rows:
+        info = FrameInfo(**frame_of(row, keyframes))
+        frame = info.incarnation, info.sequence
+        gates = _Gates(stored)
+        active, _ = graph.look(info, nothing, gates)  # type: ignore[arg-type]
+        values: dict[int, Any] = {}
+        regions: dict[int, Detections] = {}
+        for stage in active.stages:
+            if stage.planned.role == "inference":
+                if stage.crops and stage.boxes not in values:
+                    continue
+                count = len(values[stage.boxes]) if stage.crops else 1
+                utc = info.capture_utc_ns
+                found = None
+                for key in keys_of(stage.planned) if count else ():
+                    found = found or stored.value(key, frame, utc, stage.stored_count(count))
+                if found is not None:
+                    values[stage.index] = stage.gathered(found.values)
+                    if stage.regions is not None:
+                        regions[stage.index] = found.values[1]
+                elif not count:
+                    values[stage.index] = []
+            elif not stage.takes_frames and all(i in values for i in stage.inputs):
+                values[stage.index] = stage.run([values[i] for i in stage.inputs], info)
+        held = None
+        if gates.held is not None and not active.stages:
+            held = next(s.planned for s in graph.stages.values() if s.planned.id == gates.held)
+        yield EvaluatedFrame(info, held, values, {}, regions)
+
+
+class _Gates:
+    """Supplies gate decisions, and records which gate held the frame."""
+
+    def __init__(self, stored: ValueReader) -> None:
+        self._stored = stored
+        self.held: str | None = None
+
+    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool:
+        frame = info.incarnation, info.sequence
+        passed = self._stored.gate(operator, frame, info.capture_utc_ns) is not False
+        self.held = self.held if passed else operator
+        return passed

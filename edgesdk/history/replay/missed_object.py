@@ -1,0 +1,72 @@
+"""Reprocesses the recordings around a frame to find where an object was lost."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.history.store.spans import Span
+
+if TYPE_CHECKING:
+    from edgesdk.graph import Application
+    from edgesdk.graph.frames import FrameInfo
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.replay.diagnosis import Finding
+    from edgesdk.history.replay.evaluation import EvaluatedFrame
+    from edgesdk.history.store.archive import Archive
+
+# Trackers need the frames that precede the requested one.
+BEFORE_NS, AFTER_NS = 20_000_000_000, 1_000_000_000
+# Within this time, an object is assumed not to have moved.
+_APART_NS = 300_000_000
+
+
+def trace_object(
+    archive: Archive,
+    name: str,
+    camera: str,
+    when: int,
+    place: tuple[float, float],
+    label: str,
+    run: Callable[[Span, Application[Any]], ExecutionPlan],
+) -> tuple[FrameInfo, list[Finding]]:
+    """Runs the application *name* up to *when*, including frames that were not processed live, and
+    traces the object at *place*. *run* processes a span, and returns the plan that it used.
+    """
+    from edgesdk.capture.recording.recorder import hour_folder
+    from edgesdk.graph import load_application
+    from edgesdk.history.replay.diagnosis import Finding, explain
+    from edgesdk.history.replay.evaluation import evaluate
+    from edgesdk.history.results import live_end
+
+    application = load_application(name)
+
+    def look(app: Application[Any], start: int, end: int) -> tuple[EvaluatedFrame, ExecutionPlan]:
+        plan = run(Span(archive, start, end), app)
+        rows = archive.pictures(camera, start, end)
+        return evaluate(plan, camera, archive.root / camera, rows, when), plan
+
+    frame, plan = look(application, when - BEFORE_NS, when + AFTER_NS)
+    findings = explain(plan, frame, place, label)
+    lost = next((finding for finding in findings if finding.kept is False), None)
+    rows = archive.pictures(camera, when - BEFORE_NS, when + AFTER_NS)
+    asked = int(rows[abs(rows["utc_ns"] - when).argmin()]["utc_ns"])
+    samples = next((p for p in plan.operators if p.kind == "sample"), None)
+    apart = abs(asked - frame.info.capture_utc_ns)
+    if lost is not None and samples is not None and apart > _APART_NS:
+        # Sampling skipped the requested frame. Check whether the object survives in that frame.
+        meant, every = look(application.at_rate(1000), asked, asked + 1)
+        there = explain(every, meant, place, label)
+        if there and all(finding.kept for finding in there):
+            why = (
+                f"it skipped this frame, and the object is gone in the frame {apart / 1e9:.1f} s "
+                "away"
+            )
+            return meant.info, [Finding(samples.name, samples.location, False, why)]
+    if lost is None and findings:
+        hour = hour_folder(archive.root / camera, frame.info.capture_utc_ns)
+        end = live_end(hour, application.name, (frame.info.incarnation, frame.info.sequence))
+        if end is not None and end[0] != "ok":
+            why = f"in the live run, this frame was {end[0]} ({end[1] or 'after its deadline'})"
+            findings.append(Finding("the node", application.name, False, why))
+    return frame.info, findings

@@ -1,0 +1,185 @@
+"""Offloads recorded video to peers in segments, working backwards from the end.
+
+Their values are stored as if this node had computed them, so the local run finds them when it gets
+there. Each segment is retried until a node has processed it. Duplicates are harmless because values
+are keyed.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.readers.recordings import SELECTED_ROW
+from edgesdk.capture.recording.recorder import hour_folder, video_name
+from edgesdk.errors import EdgeError, HistoryError
+from edgesdk.history.replay.segment_server import FillAnswer, FillRequest
+from edgesdk.history.store.values import KeptValue, write_values
+
+log = logging.getLogger(__name__)
+
+# The warm-up after which a gate decides as it would in a continuous run.
+_LEAD_NS = 10_000_000_000
+_PIECE_NS = 60_000_000_000
+_BUSY_SECONDS = 2.0
+_FAILURES = 3
+_MOST_BYTES = 48 << 20
+
+
+class Piece(NamedTuple):
+    """Describes a segment of a selection for one node. Rows from *lead* to *end* are requested;
+    those from *first* up to *lead* warm up gates.
+    """
+
+    first: int
+    lead: int
+    end: int
+
+
+class Helpers:
+    """Distributes the frames of one camera's *selection* (a file of SELECTED_ROW) to *nodes*.
+
+    ``ask(node, request)`` makes the call and raises EdgeError. ``taken()`` returns the number of
+    rows that this node has taken from the start. *operators* are the ids of all gates and
+    inferences of *app*.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        selection: Path,
+        app: str,
+        operators: Sequence[str],
+        *,
+        nodes: Sequence[Any],
+        ask: Callable[[Any, Any], Any],
+        taken: Callable[[], int],
+    ) -> None:
+        self.pictures = 0
+        """The frames that peers have processed."""
+        self._folder, self._app, self._operators = folder, app, list(operators)
+        self._ask, self._taken = ask, taken
+        self._rows: NDArray[np.void] = np.memmap(selection, SELECTED_ROW, mode="r+")
+        self._pieces = deque(_pieces(self._rows))
+        self._lock = threading.Lock()
+        self._stopping = threading.Event()
+        # Two per node: one is transferred while the other is processed.
+        self._threads = [
+            threading.Thread(target=self._serve, args=(node,), name="helper", daemon=True)
+            for node in nodes
+            for _ in range(2)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def close(self) -> None:
+        """Stops sending requests, without waiting for those in flight."""
+        self._stopping.set()
+
+    def _serve(self, node: Any) -> None:
+        failures = 0
+        while failures < _FAILURES and not self._stopping.is_set():
+            piece = self._next()
+            if piece is None:
+                return
+            try:
+                answer = msgspec.convert(self._ask(node, self._request(piece)), FillAnswer)
+            except (EdgeError, msgspec.ValidationError, OSError) as error:
+                log.info("a peer cannot process recordings: %s", error)
+                failures += 1
+                self._return(piece)
+                continue
+            if answer.busy:
+                self._return(piece)
+                self._stopping.wait(_BUSY_SECONDS)
+                continue
+            if self._stopping.is_set():
+                return
+            try:
+                self._store(answer)
+            except (OSError, sqlite3.Error, HistoryError, IndexError) as error:
+                log.warning("history: values computed by a peer were not stored: %s", error)
+                return
+            failures = 0
+            done = min(piece.end, piece.lead + answer.done)
+            with self._lock:
+                # These frames no longer need decoding: see RecordingReader.
+                self._rows["decode"][piece.lead : done] = False
+                self.pictures += done - piece.lead
+            if done < piece.end:
+                self._return(_piece(self._rows, done, piece.end))
+
+    def _store(self, answer: FillAnswer) -> None:
+        by_hour: dict[Path, list[KeptValue]] = {}
+        for one in answer.values:
+            made_by = [answer.executions[number] for number in one.made_by]
+            content = one.value if isinstance(one.value, bool) else (one.value, made_by)
+            frame = one.utc_ns, one.incarnation, one.sequence
+            kept = KeptValue(self._folder.name, *frame, one.operator, content)
+            by_hour.setdefault(hour_folder(self._folder, one.utc_ns), []).append(kept)
+        for folder, found in by_hour.items():
+            write_values(folder, found, live=False)
+
+    def _next(self) -> Piece | None:
+        """Returns the last segment that this node will not reach soon."""
+        with self._lock:
+            if not self._pieces:
+                return None
+            piece = self._pieces.pop()
+            return piece if piece.first > self._taken() else None
+
+    def _return(self, piece: Piece) -> None:
+        with self._lock:
+            self._pieces.append(piece)
+
+    def _request(self, piece: Piece) -> Any:
+        rows = self._rows[piece.first : piece.end]
+        files = {}
+        for hour, file_ms in {(row["hour"].decode(), int(row["file_ms"])) for row in rows}:
+            path = self._folder / hour / video_name(file_ms)
+            files[f"{hour}/{file_ms}"] = path.read_bytes()
+        if sum(map(len, files.values())) > _MOST_BYTES:
+            raise HistoryError("one minute of its video exceeds the request size limit")
+        whole = rows.copy()
+        whole["decode"] = True
+        request = FillRequest(
+            self._app,
+            self._folder.name,
+            self._operators,
+            whole.tobytes(),
+            piece.lead - piece.first,
+            files,
+        )
+        return msgspec.to_builtins(request, builtin_types=(bytes,))
+
+
+def _pieces(rows: NDArray[np.void]) -> list[Piece]:
+    """Cuts a selection into pieces of a minute, by whole files."""
+    if not len(rows):
+        return []
+    files = rows["utc_ns"] - rows["file_us"].astype(np.int64) * 1000  # when each began
+    starts = np.flatnonzero(np.r_[True, np.diff(rows["file_ms"].astype(np.int64)) != 0])
+    found: list[Piece] = []
+    begin = 0
+    for at in [*starts[1:].tolist(), len(rows)]:
+        if at < len(rows) and files[at] - files[begin] < _PIECE_NS:
+            continue
+        if rows["decode"][begin:at].any():
+            found.append(_piece(rows, begin, at))
+        begin = at
+    return found
+
+
+def _piece(rows: NDArray[np.void], begin: int, end: int) -> Piece:
+    """Returns the segment of *rows* from *begin* to *end*, with the warm-up for gates."""
+    since = int(rows["utc_ns"][begin]) - _LEAD_NS
+    return Piece(int(np.searchsorted(rows["utc_ns"][:begin], since)), begin, end)

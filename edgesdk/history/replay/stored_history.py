@@ -1,0 +1,87 @@
+"""Supplies stored values to a run over recordings, and stores the values that it computes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import HistoryError
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.history.store.blank_history import BlankHistory
+from edgesdk.history.store.values import StoredValue, ValueReader, ValueWriter
+
+# The maximum number of one camera's frames in flight.
+_UNDER_WAY = 64
+# Such a run has no deadline, and what it computed should not be lost.
+_CLOSE_SECONDS = 15.0
+
+
+class PastHistory(BlankHistory):
+    """Supplies stored values to a run over recordings, and stores the values that it computes.
+
+    Attributes:
+        gates: By camera, the gates whose decisions are all stored.
+        work: By camera, the cumulative cost up to each frame.
+        rows: By camera, its selection, part of which peers may process concurrently.
+        taken: The number of values that needed no inference.
+        left_out: The number of frames that live runs missed and that this run skips.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.taken = self.left_out = 0
+        self.gates: dict[str, frozenset[str]] = {}
+        self.work: dict[str, NDArray[np.int64]] = {}
+        self.rows: dict[str, NDArray[np.void]] = {}
+        self._at: dict[str, int] = {}
+        self._root = root
+        self._writer = ValueWriter(self.folder, live=False)
+        # An interrupted run resumes where it stopped.
+        self.keep, self.keep_gate = self._writer.keep, self._writer.keep_gate
+        self._readers: dict[str, ValueReader] = {}
+
+    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
+        """Returns the stored values of *operator* for the *count* images of a frame, or None."""
+        frame = info.incarnation, info.sequence
+        found = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
+        self.taken += found is not None
+        if found is None and self._is_blank(camera, info):
+            self._writer.delete(camera, operator, info)
+            raise HistoryError("its stored value is damaged; repeat the command to recompute it")
+        return found
+
+    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
+        """Returns whether a gate passed a frame; None if that is not stored."""
+        if operator not in self.gates.get(camera, ()) and not self._is_blank(camera, info):
+            return None
+        frame = info.incarnation, info.sequence
+        return self._reader(camera).gate(operator, frame, info.capture_utc_ns)
+
+    def close(self) -> None:
+        """Flushes pending values, and closes the readers. Idempotent."""
+        self._writer.close(_CLOSE_SECONDS)
+        for reader in self._readers.values():
+            reader.close()
+
+    def folder(self, camera: str) -> Path:
+        """Returns the history folder of *camera*."""
+        return self._root / camera
+
+    def _is_blank(self, camera: str, info: FrameInfo) -> bool:
+        """Returns whether the frame was not decoded, because all of its values are stored."""
+        rows = self.rows.get(camera)
+        if rows is None:
+            return False
+        frame = info.incarnation, info.sequence
+        # Frames arrive in order, except those that wait for an earlier stage.
+        for at in range(max(0, self._at.get(camera, 0) - _UNDER_WAY), len(rows)):
+            if (rows[at]["incarnation"], rows[at]["sequence"]) == frame:
+                self._at[camera] = at
+                return not rows[at]["decode"]
+        return False
+
+    def _reader(self, camera: str) -> ValueReader:
+        if camera not in self._readers:
+            self._readers[camera] = ValueReader(self._root / camera)
+        return self._readers[camera]

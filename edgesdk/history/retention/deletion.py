@@ -1,0 +1,253 @@
+"""Deletes a camera's video, model outputs and results for a time span."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.recording.files import locked_folder, video_ms
+from edgesdk.capture.recording.recorder import FILE_SECONDS
+from edgesdk.errors import HistoryError
+from edgesdk.history.retention.housekeeping import log_deletion
+from edgesdk.history.sql.packing import forget_packed, packed_frames
+from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive, Hour
+from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
+from edgesdk.history.store.hour_files import (
+    HourFiles,
+    delete_files,
+    hour_files,
+    read_rows,
+    remove_if_empty,
+    stored_result,
+)
+from edgesdk.history.store.ownership import FolderMark, read_mark
+from edgesdk.history.store.values import FrameKey, delete_values, stored_frames
+from edgesdk.support.files import write_atomically
+
+# A running node has stored a frame's values within this time of its capture.
+_IN_FLIGHT_NS = 2 * SECOND
+
+
+class Erasure(msgspec.Struct, kw_only=True):
+    """Counts the data that was or would be deleted.
+
+    *video_bytes* and *frames* refer to video, which is deleted in whole files: *frames_beyond* of
+    the frames are outside the span, which they extend to *first_ns* and *last_ns*. *values* counts
+    model outputs and gate decisions. *kept* lists the files in the span's folders that edgesdk did
+    not write.
+    """
+
+    frames: int = 0
+    video_bytes: int = 0
+    values: int = 0
+    results: int = 0
+    annotations: int = 0
+    frames_beyond: int = 0
+    first_ns: int = 0
+    last_ns: int = 0
+    kept: list[str] = []
+
+    def __bool__(self) -> bool:
+        return any((self.frames, self.video_bytes, self.values, self.results, self.annotations))
+
+
+def folders_of(archive: Archive, camera: str) -> dict[str, FolderMark | None]:
+    """Returns the folders with recordings of *camera*, by name, and their marks: several nodes may
+    have a camera of that name."""
+    found: dict[str, FolderMark | None] = {}
+    for name in archive.cameras():
+        mark = None
+        with suppress(HistoryError, OSError):
+            mark = read_mark(archive.root / name)
+        if name == camera or (mark and (mark.camera, mark.folder) == (camera, name)):
+            found[name] = mark
+    return found
+
+
+def forget_span(
+    archive: Archive, folders: list[str], start_ns: int, end_ns: int, *, dry_run: bool = False
+) -> Erasure:
+    """Deletes what the cameras' *folders* hold from *start_ns* up to *end_ns*; nothing in a
+    *dry_run*. Safe beside a node that records.
+
+    Raises HistoryError where any of it has a newer format, and UsageError where packed results need
+    DuckDB, both before anything is deleted; and OSError.
+    """
+    archive.check_version(folders)
+    planned = _Eraser(start_ns, end_ns, dry_run=True).run(archive, folders)
+    if dry_run:
+        return planned
+    now_ns = time.time_ns()
+    if planned and start_ns < now_ns:
+        time.sleep(max(0, min(end_ns, now_ns) + _IN_FLIGHT_NS - now_ns) / SECOND)
+    return _Eraser(start_ns, end_ns, dry_run=False).run(archive, folders)
+
+
+def log_erasure(camera: str, erasure: Erasure) -> None:
+    """Logs a deletion requested by an administrator, as retention logs its own."""
+    what = f"{erasure.frames} frames, {erasure.values} model outputs, {erasure.results} results"
+    log_deletion(camera, what, (erasure.first_ns, erasure.last_ns), erasure.video_bytes, "forget")
+
+
+class _Eraser:
+    def __init__(self, start_ns: int, end_ns: int, *, dry_run: bool) -> None:
+        self._start_ns, self._end_ns, self._dry_run = start_ns, end_ns, dry_run
+        self._erasure = Erasure(first_ns=start_ns, last_ns=end_ns)
+
+    def run(self, archive: Archive, folders: list[str]) -> Erasure:
+        for name in folders:
+            # Video that begins in the hour before may reach into the span.
+            since_ns = self._start_ns - 2 * HOUR_NS
+            hours = [h for h in archive.hours(name) if since_ns < h.begins_ns < self._end_ns]
+            # The newest first: an hour's first frames are in the index of the one before.
+            for hour, before in reversed(list(zip(hours, [None, *hours], strict=False))):
+                if hour.is_linked:
+                    self._erasure.kept.append(str(hour.folder))
+                    continue
+                with suppress(FileNotFoundError), locked_folder(hour.folder):  # it may expire now
+                    self._erase(hour, before)
+                if not self._dry_run:
+                    remove_if_empty(hour.folder)
+        return self._erasure
+
+    def _erase(self, hour: Hour, before: Hour | None) -> None:
+        files = hour_files(hour.folder)
+        whole = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR_NS <= self._end_ns
+        rows = read_rows(hour.folder)
+        rows = rows if files.frames else rows[:0]
+        self._erase_video(hour, files, rows, whole)  # first, since it frees space on a full disk
+        if hour.begins_ns + HOUR_NS <= self._start_ns:
+            return
+        self._erasure.kept += map(str, files.foreign)
+        if files.values:
+            indexed = rows if before is None else np.concatenate([read_rows(before.folder), rows])
+            self._erase_values(files, indexed, whole)
+        for file in files.results:
+            if file.suffix == ".parquet":
+                span = (0, 1 << 62) if whole else (self._start_ns, self._end_ns)
+                self._erasure.results += forget_packed(file, *span, dry_run=self._dry_run)
+            elif file.name == VERDICTS_FILE:
+                self._erasure.annotations += self._erase_lines(file, _annotated_ns, whole)
+            elif file.suffix == ".jsonl":
+                self._erasure.results += self._erase_lines(file, _captured_ns, whole)
+            else:
+                self._delete([file])
+
+    def _erase_video(
+        self, hour: Hour, files: HourFiles, rows: NDArray[np.void], whole: bool
+    ) -> None:
+        erasure, gone = self._erasure, np.zeros(len(rows), np.bool_)
+        inside = (rows["utc_ns"] >= self._start_ns) & (rows["utc_ns"] < self._end_ns)
+        for file in files.videos:
+            file_ms = video_ms(file.name) or 0
+            its = rows["file_ms"] == file_ms
+            if its.any():
+                first_ns, last_ns = int(rows["utc_ns"][its].min()), int(rows["utc_ns"][its].max())
+            else:
+                first_ns = hour.begins_ns + file_ms * 1_000_000
+                last_ns = first_ns + int(FILE_SECONDS * SECOND)
+            if whole or (first_ns < self._end_ns and last_ns >= self._start_ns):
+                gone |= its
+                erasure.frames += int(its.sum())
+                erasure.frames_beyond += int((its & ~inside).sum())
+                erasure.video_bytes += file.stat().st_size
+                erasure.first_ns = min(erasure.first_ns, first_ns)
+                erasure.last_ns = max(erasure.last_ns, last_ns)
+                self._delete([file])
+        gone |= inside | whole
+        if gone.any():
+            self._rewrite(files.frames[0], rows[~gone].tobytes())
+
+    def _erase_values(self, files: HourFiles, rows: NDArray[np.void], whole: bool) -> None:
+        try:
+            counts, times = stored_frames(files.values[0])
+        # unreadable as a database, but its content could still be recovered
+        except sqlite3.DatabaseError:
+            counts, times, whole = {}, {}, True
+        if not whole and counts.keys() - times.keys():
+            # Release 9540f5f stored no times with them.
+            columns = (rows[name].tolist() for name in ("incarnation", "sequence", "utc_ns"))
+            indexed = {(i, s): utc_ns for i, s, utc_ns in zip(*columns, strict=True)}
+            times = dict(_result_frames(files)) | indexed | times
+        frames = (
+            list(counts) if whole else frames_in_span(counts, times, self._start_ns, self._end_ns)
+        )
+        self._erasure.values += sum(counts[frame] for frame in frames)
+        if whole:
+            self._delete(files.values)
+        elif frames and not self._dry_run:
+            delete_values(files.values[0], frames)
+
+    def _erase_lines(self, file: Path, time_of: Callable[[bytes], int], whole: bool) -> int:
+        kept, count = [], 0
+        lines = file.read_bytes().splitlines(keepends=True)
+        for line in lines:
+            with suppress(msgspec.DecodeError, ValueError):  # a torn line may be of the span
+                if self._start_ns <= time_of(line) < self._end_ns or whole:
+                    count += 1
+                else:
+                    kept.append(line)
+        if len(kept) < len(lines):
+            self._rewrite(file, b"".join(kept))
+        return count
+
+    def _rewrite(self, file: Path, data: bytes) -> None:
+        if not data:
+            self._delete([file])
+        elif not self._dry_run:
+            before = file.stat()
+            write_atomically(file, data)
+            with suppress(OSError):  # run as root, it must leave a file that the node can append to
+                os.chown(file, before.st_uid, before.st_gid)
+
+    def _delete(self, files: list[Path]) -> None:
+        if not self._dry_run:
+            delete_files(files)
+
+
+def frames_in_span(
+    frames: dict[FrameKey, int], times: dict[FrameKey, int], start_ns: int, end_ns: int
+) -> list[FrameKey]:
+    """Returns those of *frames* that may have been captured from *start_ns* up to *end_ns*.
+
+    A frame that is not in *times* lies between its neighbours of the same incarnation that are.
+    """
+    ordered = sorted(frames.keys() | times.keys())
+
+    def nearest_known(order: list[FrameKey], unknown: int) -> dict[FrameKey, int]:
+        found, incarnation, last = {}, None, unknown
+        for frame in order:
+            last = times.get(frame, last if frame[0] == incarnation else unknown)
+            found[frame], incarnation = last, frame[0]
+        return found
+
+    earliest, latest = nearest_known(ordered, 0), nearest_known(ordered[::-1], 1 << 62)
+    return [frame for frame in frames if earliest[frame] < end_ns and latest[frame] >= start_ns]
+
+
+def _result_frames(files: HourFiles) -> Iterator[tuple[FrameKey, int]]:
+    """Yields each frame that has a result, with its capture time."""
+    for file in files.results:
+        if file.suffix == ".parquet":
+            yield from packed_frames(file)
+        elif file.suffix == ".jsonl":
+            for line in file.read_bytes().splitlines():
+                with suppress(msgspec.DecodeError, ValueError):
+                    result = stored_result(line)
+                    yield (result.incarnation, result.sequence), result.captured.utc_ns
+
+
+def _captured_ns(line: bytes) -> int:
+    return stored_result(line).captured.utc_ns
+
+
+def _annotated_ns(line: bytes) -> int:
+    return msgspec.json.decode(line, type=Verdict).utc_ns

@@ -1,0 +1,1 @@
+"""Answers SQL queries over stored results, and packs those results as Parquet."""

@@ -1,0 +1,130 @@
+"""Runs SQL queries over stored results in a separate process, and combines the answers of nodes.
+
+Each application is a table with columns such as ``time``, ``camera`` and ``state``, and one column
+per output, such as ``people.total`` or ``len(door.crossed)``. A query can read only these results
+and cannot write.
+"""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from edgesdk.errors import UsageError
+from edgesdk.history.sql.result_sql import connect
+from edgesdk.history.sql.tables import (
+    CameraRow,
+    QueryResult,
+    ResultTables,
+    check_is_select,
+    fetch,
+    query_error,
+)
+from edgesdk.history.store.column_types import sql_text
+from edgesdk.support.child import Child, ChildFailure, ChildTimeout
+
+__all__ = [
+    "MOST_ROWS",
+    "CameraRow",
+    "QueryResult",
+    "ResultTables",
+    "ask",
+    "combined",
+    "lacks_results",
+    "pack_hour",
+]
+
+MOST_ROWS = 10_000
+"""The maximum number of rows that :func:`ask` returns."""
+
+_TIMEOUT_S = 60.0
+
+
+def pack_hour(folder: Path) -> int:
+    """Calls :func:`edgesdk.history.sql.packing.pack_hour`, whose imports would slow down each
+    query."""
+    from edgesdk.history.sql import packing
+
+    return packing.pack_hour(folder)
+
+
+def lacks_results(reason: str) -> bool:
+    """Returns whether a node that refused a query for *reason* has nothing to add to the answer: it
+    stores no results, or none of that application. Nodes of every release use exactly these words.
+    """
+    known = "keeps no results|no results are stored yet|Catalog Error: Table with name"
+    return re.search(known, reason) is not None
+
+
+def combined(answers: Mapping[str, QueryResult], sql: str = "SELECT * FROM rows") -> QueryResult:
+    """Returns the answer to *sql* over what several nodes answered, by name: the table ``rows``,
+    with the column ``node`` before theirs. Raises UsageError."""
+    with closing(connect()) as database, tempfile.NamedTemporaryFile(suffix=".jsonl") as file:
+        import duckdb
+
+        check_is_select(database, sql)
+        for node, answer in answers.items():
+            for row in answer.rows:
+                line = {"node": node, **dict(zip(answer.columns, row, strict=True))}
+                file.write(msgspec.json.encode(line) + b"\n")
+        file.flush()
+        if not file.tell():
+            raise UsageError("no node returned any rows")
+        # Without a sample and without maps, so that rare columns and fields are kept.
+        options = "sample_size=-1, map_inference_threshold=-1, field_appearance_threshold=0"
+        try:
+            database.execute(
+                f"CREATE TABLE rows AS SELECT * FROM read_json({sql_text(file.name)}, {options})"
+            )
+            return fetch(database, sql)
+        except duckdb.Error as error:
+            raise query_error(error, ["rows"]) from None
+
+
+class _Question(msgspec.Struct):
+    source: str | list[str]
+    sql: str
+    cameras: list[CameraRow]
+
+
+def ask(
+    source: Path | Sequence[Path], sql: str, *, cameras: Sequence[tuple[Any, ...]] = ()
+) -> QueryResult:
+    """Runs *sql* as :class:`ResultTables` does, in a separate process to protect the node's memory
+    and CPU time.
+
+    Values are JSON-compatible, with at most ten thousand rows. Raises UsageError,
+    also after a timeout of one minute.
+    """
+    paths = str(source) if isinstance(source, Path) else [str(file) for file in source]
+    question = _Question(paths, sql, [CameraRow(*camera) for camera in cameras])
+    try:
+        reply = Child(f"{__name__}:_answer").call(msgspec.json.encode(question), _TIMEOUT_S)
+    except ChildTimeout:
+        raise UsageError(
+            "the query timed out after a minute; narrow it, or use edgesdk query"
+        ) from None
+    except (ChildFailure, OSError) as error:
+        raise UsageError(f"the query was aborted: {error}") from None
+    answer: QueryResult | str = msgspec.json.decode(reply, type=QueryResult | str)
+    if isinstance(answer, str):
+        raise UsageError(answer)
+    return answer
+
+
+def _answer(request: bytes) -> bytes:
+    question = msgspec.json.decode(request, type=_Question)
+    paths = question.source
+    source = Path(paths) if isinstance(paths, str) else map(Path, paths)
+    answer: QueryResult | str
+    try:
+        answer = ResultTables(source, question.cameras).query(question.sql, MOST_ROWS)
+    except UsageError as error:
+        answer = str(error)
+    return msgspec.json.Encoder(enc_hook=str, decimal_format="number").encode(answer)

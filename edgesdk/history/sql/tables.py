@@ -1,0 +1,304 @@
+"""Presents stored results as SQL tables, and opens only the files that a query needs."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from edgesdk.errors import UsageError
+from edgesdk.history.sql.catalog import FileGroup, ResultCatalog, common_outputs
+from edgesdk.history.sql.result_sql import column_names, connect, select_table, union_all
+from edgesdk.history.sql.scope import Hours, either, query_scope
+from edgesdk.history.store.column_types import (
+    JSON,
+    ColumnType,
+    ListType,
+    StructType,
+    converted,
+    distinct_names,
+    extended_type,
+    sql_name,
+    sql_text,
+)
+from edgesdk.history.store.line_types import OutputTypes
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
+# The numbers of recent days searched, in turn, for a table or column that the queried hours lack.
+_SEARCHED_DAYS = (0, 2, 32, None)
+_ATTEMPTS = 3  # packing and retention may delete a file that a query has listed
+_MAX_NOTES = 10
+_CAMERAS = (
+    "CREATE TABLE cameras (name VARCHAR, place VARCHAR, node VARCHAR, width INTEGER, "
+    "height INTEGER, fps DOUBLE, codec VARCHAR)"
+)
+_NO_DETECTIONS = (
+    "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS label, 0::DOUBLE AS score "
+    "WHERE false"
+)
+_DETECTION_FIELDS = {"label": "VARCHAR", "score": "DOUBLE"}
+_SIGHTING_FIELDS = {"track_id": "BIGINT", "identity": "VARCHAR"}
+
+
+class QueryResult(msgspec.Struct, frozen=True):
+    """Holds a query's result: the columns' names, and the rows with Python's own values.
+    *warnings* names the damaged files whose results it lacks."""
+
+    columns: list[str]
+    rows: list[tuple[Any, ...]]
+    warnings: list[str] = []
+
+
+class CameraRow(NamedTuple):
+    """A row of the table ``cameras``. Unknown video properties are NULL."""
+
+    name: str
+    place: str = ""
+    node: str = ""
+    width: int | None = None
+    height: int | None = None
+    fps: float | None = None
+    codec: str | None = None
+
+
+class ResultTables:
+    """Queries stored results, with one table for each application. For one thread.
+
+    *source* is a history folder, or files of JSON lines or Parquet. *cameras*, each the start of a
+    :class:`CameraRow`, are a table of that name.
+    """
+
+    def __init__(
+        self, source: Path | Iterable[Path], cameras: Sequence[tuple[Any, ...]] = ()
+    ) -> None:
+        self._source = source if isinstance(source, Path) else [str(file) for file in source]
+        self._cameras = [CameraRow(*camera) for camera in cameras]
+
+    def query(self, sql: str, limit: int | None = None) -> QueryResult:
+        """Runs one SELECT, and returns up to *limit* rows.
+
+        Raises UsageError for any other statement, with DuckDB's message if *sql* is invalid, if
+        nothing is stored, and if DuckDB is missing.
+        """
+        with closing(connect()) as inspector:
+            check_is_select(inspector, sql)
+            for _ in range(_ATTEMPTS):
+                catalog = ResultCatalog(self._source, inspector)
+                if not self._cameras and catalog.is_empty():
+                    raise UsageError("no results are stored yet")
+                scope = query_scope(inspector, sql, catalog.days)
+                result = self._run(sql, limit, catalog, scope)
+                if all(map(os.path.lexists, catalog.unreadable)):
+                    break
+        warnings = [f"{file} was skipped: {why}" for file, why in catalog.unreadable.items()]
+        if len(warnings) > _MAX_NOTES:
+            warnings[_MAX_NOTES:] = [f"{len(warnings) - _MAX_NOTES} more files were skipped"]
+        return QueryResult(result.columns, result.rows, warnings)
+
+    def _run(
+        self, sql: str, limit: int | None, catalog: ResultCatalog, scope: dict[str, Hours] | None
+    ) -> QueryResult:
+        import duckdb
+
+        searches = list(_SEARCHED_DAYS)
+        while True:
+            with closing(connect()) as database:
+                views = _Views(database, catalog, catalog.latest(searches[0]))
+                try:
+                    views.create(scope, self._cameras, sql)
+                    return fetch(database, sql, limit)
+                except (duckdb.BinderException, duckdb.CatalogException) as error:
+                    failure: duckdb.Error = error
+                    del searches[0]
+                    may_succeed = bool(searches) and any(
+                        hours is not None for hours in (scope or {}).values()
+                    )
+                except duckdb.Error as error:
+                    failure = error
+                    may_succeed = _exclude_damaged(catalog, views.groups, error)
+            if not may_succeed:
+                tables = [*catalog.applications(None), *["cameras"] * bool(self._cameras)]
+                raise query_error(failure, tables)
+
+
+def check_is_select(database: DuckDBPyConnection, sql: str) -> None:
+    """Raises UsageError unless *sql* is one SELECT."""
+    import duckdb
+
+    try:
+        kinds = [statement.type for statement in database.extract_statements(sql)]
+    except duckdb.Error as error:
+        raise UsageError(str(error).strip()) from None
+    if kinds != [duckdb.StatementType.SELECT] or "\0" in sql:
+        raise UsageError("a query must be one SELECT: results are read-only")
+
+
+def fetch(database: DuckDBPyConnection, sql: str, limit: int | None = None) -> QueryResult:
+    """Runs *sql* without access to other files than those allowed so far. Raises duckdb.Error."""
+    database.execute("SET preserve_insertion_order=false; SET enable_external_access=false")
+    database.execute("SET lock_configuration=true")
+    cursor = database.execute(sql)
+    # DuckDB calls hour(time) "hour"("time").
+    columns = [column[0].replace('"', "") for column in cursor.description or ()]
+    return QueryResult(columns, cursor.fetchall() if limit is None else cursor.fetchmany(limit))
+
+
+def query_error(error: Exception, tables: Iterable[str]) -> UsageError:
+    return UsageError(f"{str(error).strip()}\navailable tables: {', '.join(tables)}")
+
+
+def _exclude_damaged(catalog: ResultCatalog, groups: list[FileGroup], error: Exception) -> bool:
+    """Marks the files that caused *error* as unreadable, and returns whether there are any."""
+    import duckdb
+
+    if isinstance(error, duckdb.OutOfMemoryException | duckdb.PermissionException):
+        return False
+    is_about_a_value = isinstance(error, duckdb.DataError | duckdb.InvalidInputException)
+    if is_about_a_value and not re.search("parquet|file|encoding", str(error), re.IGNORECASE):
+        return False
+    before = len(catalog.unreadable)
+    # Most errors name the file, which saves reading all of them.
+    named = [g._replace(files=[f]) for g in groups for f in g.files if f in str(error)]
+    for suspects in named, list(groups):
+        while suspects:
+            group = suspects.pop()
+            if (reason := _read_error(group)) and len(group.files) == 1:
+                catalog.unreadable[group.files[0]] = reason
+            elif reason:
+                suspects += (group._replace(files=group.files[at::2]) for at in (0, 1))
+        if len(catalog.unreadable) > before:
+            return True
+    return False
+
+
+def _read_error(group: FileGroup) -> str:
+    import duckdb
+
+    with closing(connect()) as database:
+        try:
+            database.execute(f"SELECT max(hash(COLUMNS(*))) FROM ({group.select()})").fetchall()
+        except (duckdb.Error, UnicodeError) as error:
+            return str(error).partition("\n")[0]
+    return ""
+
+
+class _Views:
+    """Creates the tables of one query in *database*. They also get the columns of the hours in
+    *searched*, but not their rows. ``groups`` lists the files that they read."""
+
+    def __init__(
+        self, database: DuckDBPyConnection, catalog: ResultCatalog, searched: Hours
+    ) -> None:
+        self._database, self._catalog, self._searched = database, catalog, searched
+        self.groups: list[FileGroup] = []
+
+    def create(self, scope: dict[str, Hours] | None, cameras: list[CameraRow], sql: str) -> None:
+        if scope is None:
+            apps = distinct_names(self._catalog.applications(None), ())
+            views = {name: self._application(app, None)[0] for app, name in apps.items()}
+            scope = {name: None for name in ("detections", "sightings") if name in sql.lower()}
+            scope = dict.fromkeys(scope.keys() - views.keys())
+        else:
+            views = {}
+        for name, hours in _merged_spellings(scope).items():
+            if select := self._table(name, hours, has_cameras=bool(cameras)):
+                views[name] = select
+        files = ", ".join(sql_text(file) for group in self.groups for file in group.files)
+        self._database.execute(f"SET allowed_paths=[{files}]")
+        for name, select in views.items():
+            self._database.execute(f"CREATE VIEW {sql_name(name)} AS {select}")
+        if cameras and "cameras" not in map(str.lower, views):
+            self._database.execute(_CAMERAS)
+            self._database.executemany("INSERT INTO cameras VALUES (?, ?, ?, ?, ?, ?, ?)", cameras)
+
+    def _table(self, name: str, hours: Hours, *, has_cameras: bool) -> str:
+        """Returns the SELECT of the table *name*; empty if it is unknown, or ``cameras``."""
+        is_cameras = has_cameras and name.lower() == "cameras"
+        # An application may have that name, but `where` must not list the whole history for it.
+        listed = self._catalog.latest(1) if is_cameras else either(hours, self._searched)
+        apps = self._catalog.applications(listed)
+        app = name if name in apps else next((a for a in apps if a.lower() == name.lower()), None)
+        if app is not None:
+            return self._application(app, hours)[0]
+        if name.lower() == "detections":
+            return self._detections(hours)
+        return self._sightings() if name.lower() == "sightings" else ""
+
+    def _application(self, app: str, hours: Hours) -> tuple[str, OutputTypes]:
+        groups = self._catalog.groups(app, hours)
+        self.groups += groups
+        outputs = common_outputs(group.outputs for group in groups)
+        if hours is not None:
+            others = self._catalog.groups(app, self._searched)
+            for name, column in common_outputs(group.outputs for group in others).items():
+                outputs[name] = extended_type(outputs.get(name), column)
+        return select_table([(g.select(), g.outputs) for g in groups], outputs), outputs
+
+    def _detections(self, hours: Hours) -> str:
+        """Returns the table with one row per detection, track or class in any output."""
+        parts = [
+            f"SELECT time, camera, {sql_text(app)}, label, score FROM ({items})"
+            for app, items, _ in self._items(hours, _DETECTION_FIELDS)
+        ]
+        return union_all([_NO_DETECTIONS, *parts])
+
+    def _sightings(self) -> str:
+        """Returns the table with one row per appearance of an identity in a view."""
+        parts = [
+            # A young track's identity may be revised, and the revision applies retroactively.
+            "SELECT camera, time, incarnation, track_id, arg_max(identity, time) OVER ("
+            "PARTITION BY camera, incarnation, track_id ORDER BY time RANGE BETWEEN CURRENT ROW "
+            f"AND INTERVAL 30 SECONDS FOLLOWING) AS identity FROM ({items})"
+            for _, items, item in self._items(None, _SIGHTING_FIELDS)
+            if not isinstance(item, StructType) or "identity" in item.fields
+        ]
+        if not parts:
+            raise UsageError(
+                "no result has an identity: add tracks.identify(...) to an application"
+            )
+        return (
+            "SELECT identity, camera, min(time) AS first, max(time) AS last, count(*) AS frames "
+            f"FROM ({union_all(parts)}) WHERE identity IS NOT NULL "
+            "GROUP BY identity, camera, incarnation, track_id ORDER BY first"
+        )
+
+    def _items(self, hours: Hours, fields: dict[str, str]) -> Iterator[tuple[str, str, ColumnType]]:
+        """Yields, for each output that may hold detections, its application, the SELECT of the
+        *fields* of its items, and their type."""
+        for app in self._catalog.applications(hours):
+            table, outputs = self._application(app, hours)
+            for name, column in column_names(outputs).items():
+                output, value = outputs[name], f"results.{sql_name(column)}"
+                items = output.fields.get("items") if isinstance(output, StructType) else output
+                if items != JSON and not isinstance(items, ListType):
+                    continue
+                item = items.item if isinstance(items, ListType) else JSON
+                if not isinstance(item, StructType) or not fields.items() <= item.fields.items():
+                    # Its type changes, so take the items that have these fields.
+                    structure = sql_text(msgspec.json.encode({"items": [fields]}).decode())
+                    value = f"json_transform({converted(value, output, JSON)}, {structure})"
+                unnested = f"unnest(struct_extract({value}, 'items')) AS item"
+                yield (
+                    app,
+                    f"SELECT time, camera, incarnation, {', '.join(f'item.{f}' for f in fields)} "
+                    f"FROM (SELECT time, camera, incarnation, {unnested} FROM ({table}) results) "
+                    f"WHERE coalesce({', '.join(f'item.{f}::VARCHAR' for f in fields)}) NOT NULL",
+                    item,
+                )
+
+
+def _merged_spellings(scope: dict[str, Hours]) -> dict[str, Hours]:
+    """Returns *scope* with one spelling of each name, because SQL ignores letter case."""
+    spellings: dict[str, str] = {}
+    merged: dict[str, Hours] = {}
+    for name, hours in scope.items():
+        first = spellings.setdefault(name.lower(), name)
+        merged[first] = either(merged.get(first, hours), hours)
+    return merged

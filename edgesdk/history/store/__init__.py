@@ -1,0 +1,1 @@
+"""The layout and the file formats of a history folder."""

@@ -1,0 +1,289 @@
+"""Finds the hours, frames and results in a history folder."""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.readers.recordings import SELECTED_ROW
+from edgesdk.capture.recording.files import HOUR_MS, video_ms
+from edgesdk.capture.recording.recorder import FRAME_ROW, FRAMES_FILE, video_name
+from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.store.frame_annotations import VERDICTS_FILE
+from edgesdk.history.store.frame_ids import live_incarnations
+from edgesdk.history.store.hour_files import read_rows
+from edgesdk.history.store.hour_folders import HOUR_NS as HOUR_NS
+from edgesdk.history.store.hour_folders import SECOND as SECOND
+from edgesdk.history.store.hour_folders import days_of, hours_of, names_in, results_of
+from edgesdk.history.store.ownership import HISTORY_VERSION, MARK_FILE
+from edgesdk.history.store.values import VALUES_FILE, last_incarnation, sample_incarnations
+from edgesdk.support.durations import parse_time
+from edgesdk.support.stores import check_document, check_folder
+
+# A video file belongs to the hour in which it starts and may extend beyond it. Files from other
+# NVRs last up to an hour.
+_OVERLAP_NS = HOUR_NS
+_GAP_NS = 10 * SECOND
+# The periods of a longer time range are found from file names: indexes have megabytes per hour.
+_EXACT_NS = 2 * HOUR_NS
+_USUAL_FILE_NS = 30 * SECOND
+
+
+def parse_moment(text: str, now_ns: int) -> int:
+    """Returns the instant that *text* names, as :func:`edgesdk.support.durations.parse_time` does.
+    Raises UsageError."""
+    try:
+        return parse_time(text, now_ns)
+    except ValueError as error:
+        raise UsageError(f"{text!r}: {error}") from None
+
+
+class Hour(NamedTuple):
+    """An hour of a camera: its folder, and when it begins, in nanoseconds since 1970."""
+
+    camera: str
+    folder: Path
+    begins_ns: int
+
+    @property
+    def name(self) -> str:
+        """Returns ``2026-12-17/15``."""
+        return f"{self.folder.parent.name}/{self.folder.name}"
+
+    @property
+    def is_linked(self) -> bool:
+        """Returns whether the hour or its day is a symbolic link, which edgesdk never makes."""
+        return self.folder.is_symlink() or self.folder.parent.is_symlink()
+
+
+class Archive:
+    """Reads a node's history folder. It has no state: the files are the only source of truth."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+
+    def check_version(self, cameras: Iterable[str] = ()) -> None:
+        """Raises HistoryError where the folder, or that of one of *cameras*, has a newer format."""
+        check_folder(self.root, HISTORY_VERSION, HistoryError)
+        for camera in cameras:
+            check_document(self.root / camera / MARK_FILE, HISTORY_VERSION, HistoryError)
+
+    def cameras(self) -> list[str]:
+        """Returns the names of the cameras that have stored data."""
+        if not self.root.is_dir():
+            return []
+        folders = (folder for folder in self.root.iterdir() if folder.is_dir())
+        return sorted(f.name for f in folders if next(f.glob("????-??-??/??"), None))
+
+    def hours(self, camera: str | None = None) -> Iterator[Hour]:
+        """Yields the hours of *camera*, or of all, the oldest first."""
+        found = [
+            Hour(name, Path(folder), begins_ns)
+            for name in ([camera] if camera else names_in(self.root))
+            for begins_ns, folder in self.hour_paths(name)
+            if os.path.isdir(folder)
+        ]
+        yield from sorted(found, key=lambda hour: (hour.begins_ns, hour.camera))
+
+    def hour_paths(self, camera: str) -> Iterator[tuple[int, str]]:
+        """Yields start and path of each entry that is named like an hour of *camera*, in any order.
+        Much faster than :meth:`hours`."""
+        for day in days_of(str(self.root / camera)):
+            yield from hours_of(*day)
+
+    def incarnation(self, camera: str) -> int:
+        """Returns the last incarnation of *camera* that has stored data, or 0."""
+        files = [*self.root.glob(f"{camera}/????-??-??/??/{FRAMES_FILE}")]
+        files += self.root.glob(f"{camera}/????-??-??/??/{VALUES_FILE}")
+        found = 0
+        # By when they were written: the clock may have been set back.
+        for file in sorted(files, key=_written_ns)[-2:]:
+            if file.name == FRAMES_FILE:
+                found = max(found, *read_rows(file.parent)["incarnation"].tolist(), 0)
+            else:
+                found = max(found, last_incarnation(file))
+        return found
+
+    def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> list[Path]:
+        """Returns the files with the results of all applications, the oldest first; those of whole
+        hours, from *start_ns* up to *end_ns*."""
+        hours = (hour for hour in self.hours() if start_ns - HOUR_NS < hour.begins_ns < end_ns)
+        return [Path(file) for hour in hours for _, file in results_of(str(hour.folder))]
+
+    def verdicts(self) -> list[Path]:
+        """Returns the annotation files, oldest first."""
+        files = (hour.folder / VERDICTS_FILE for hour in self.hours())
+        return [file for file in files if file.exists()]
+
+    def recorded(self, camera: str, start_ns: int, end_ns: int) -> list[tuple[int, int]]:
+        """Returns the recorded periods of *camera*, split at gaps of ten seconds or more."""
+        periods: list[tuple[int, int]] = []
+        for hour in self._hours_of(camera, start_ns, end_ns):
+            if end_ns - start_ns > _EXACT_NS:
+                periods += _named_periods(hour)
+            elif len(times := np.sort(_stored_rows(hour, start_ns, end_ns)["utc_ns"])):
+                breaks = np.flatnonzero(np.diff(times) > _GAP_NS)
+                first, last = np.r_[0, breaks + 1], np.r_[breaks, len(times) - 1]
+                periods += zip(times[first].tolist(), times[last].tolist(), strict=True)
+        merged: list[tuple[int, int]] = []
+        for begin, end in sorted(periods):
+            if merged and begin - merged[-1][1] <= _GAP_NS:
+                merged[-1] = merged[-1][0], max(end, merged[-1][1])
+            else:
+                merged.append((begin, end))
+        return [
+            (max(a, start_ns), min(b, end_ns)) for a, b in merged if a < end_ns and b >= start_ns
+        ]
+
+    def indexes(
+        self, camera: str, start_ns: int, end_ns: int
+    ) -> Iterator[tuple[Hour, NDArray[np.void]]]:
+        """Yields each hour that has frames of *camera* from *start_ns* up to *end_ns*, oldest
+        first, and those frames as rows of FRAME_ROW."""
+        for hour in self._hours_of(camera, start_ns, end_ns):
+            if len(rows := _stored_rows(hour, start_ns, end_ns)):
+                yield hour, rows
+
+    def nearest(self, camera: str, utc_ns: int) -> int | None:
+        """Returns the capture time of *camera*'s recorded frame nearest to *utc_ns*, or None."""
+        near = self.pictures(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
+        if len(near):
+            return int(near[abs(near - utc_ns).argmin()])
+        best: int | None = None
+        hours = sorted(self.hours(camera), key=lambda hour: abs(hour.begins_ns - utc_ns))
+        for hour in hours:
+            if best is not None and abs(hour.begins_ns - utc_ns) > abs(best - utc_ns) + 2 * HOUR_NS:
+                break
+            times = _stored_rows(hour, 0, 1 << 62)["utc_ns"]
+            if len(times):
+                found = int(times[abs(times - utc_ns).argmin()])
+                best = found if best is None else min(best, found, key=lambda t: abs(t - utc_ns))
+        return best
+
+    def bounds(self, camera: str, start_ns: int, end_ns: int) -> tuple[int, int]:
+        """Returns the part of *start_ns* to *end_ns* in which *camera* may have recordings; two
+        equal times if there is none.
+        """
+        found = [
+            hour.begins_ns
+            for hour in self.hours(camera)
+            if (hour.folder / FRAMES_FILE).exists() and len(_stored_rows(hour, start_ns, end_ns))
+        ]
+        if not found:
+            return start_ns, start_ns
+        return max(start_ns, found[0]), min(end_ns, found[-1] + HOUR_NS + _OVERLAP_NS)
+
+    def pictures(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
+        """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
+        in the order of their numbers.
+        """
+        # Whole hours, because frames outside the period may have the same ids.
+        hours = self._hours_of(camera, start_ns, end_ns)
+        indexes = {hour: _plausible_rows(hour) for hour in hours if _reaches(hour, start_ns)}
+        indexes = {hour: rows for hour, rows in indexes.items() if len(rows)}
+        if not indexes:
+            return np.zeros(0, SELECTED_ROW)
+        known: dict[int, int] = {}
+        for hour in indexes:
+            known |= sample_incarnations(hour.folder / VALUES_FILE)
+        incarnations = live_incarnations(list(indexes.values()), known)
+        parts = []
+        for hour, rows in indexes.items():
+            own, incarnations = incarnations[: len(rows)], incarnations[len(rows) :]
+            chosen = _available(hour, rows, start_ns, end_ns)
+            parts.append(_selection(hour, rows[chosen]))
+            parts[-1]["incarnation"] = own[chosen]
+        selected = np.concatenate(parts)
+        return selected[np.lexsort((selected["sequence"], selected["incarnation"]))]
+
+    def _hours_of(self, camera: str, start_ns: int, end_ns: int) -> list[Hour]:
+        """Returns the hours whose files may reach into the period."""
+        since_ns = start_ns - HOUR_NS - _OVERLAP_NS
+        found = sorted(one for one in self.hour_paths(camera) if since_ns < one[0] < end_ns)
+        return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in found]
+
+
+def _named_periods(hour: Hour) -> Iterator[tuple[int, int]]:
+    """Yields the periods of an hour's video files, and looks up only the ends before a pause."""
+    starts = sorted(ms for ms in map(video_ms, names_in(hour.folder)) if ms is not None)
+    ends = [
+        at
+        for at, (ms, later) in enumerate(zip(starts, [*starts[1:], 1 << 40], strict=False))
+        if (later - ms) * 1_000_000 > _USUAL_FILE_NS
+    ]
+    with suppress(OSError, ValueError):  # no index, or an empty one
+        index = hour.folder / FRAMES_FILE
+        rows = np.memmap(index, FRAME_ROW, "r", shape=index.stat().st_size // FRAME_ROW.itemsize)
+        files, times = np.asarray(rows["file_ms"]), np.asarray(rows["utc_ns"])
+        for first, last in zip([0, *(at + 1 for at in ends)], ends, strict=False):
+            begin_ns, least_ns = (hour.begins_ns + starts[at] * 1_000_000 for at in (first, last))
+            row = bisect_right(files, starts[last]) - 1
+            yield (
+                begin_ns,
+                max(least_ns, int(times[row])) if files[row] == starts[last] else least_ns,
+            )
+
+
+def _written_ns(file: Path) -> int:
+    try:
+        return file.stat().st_mtime_ns
+    except OSError:  # it expired in the meantime
+        return 0
+
+
+def _last_ns(hour: Hour) -> int:
+    """Returns the time of the last row of the index; far in the future if it is implausible."""
+    with suppress(OSError, IndexError, ValueError):
+        index = hour.folder / FRAMES_FILE
+        offset = (index.stat().st_size // FRAME_ROW.itemsize - 1) * FRAME_ROW.itemsize
+        last_ns = int(np.fromfile(index, FRAME_ROW, 1, offset=offset)["utc_ns"][0])
+        if last_ns >= hour.begins_ns + HOUR_NS - _USUAL_FILE_NS:
+            return last_ns
+    return 1 << 62
+
+
+def _reaches(hour: Hour, start_ns: int) -> bool:
+    """Returns whether *hour* may have frames from *start_ns* on, without reading its index."""
+    if hour.begins_ns + HOUR_NS + _OVERLAP_NS <= start_ns:
+        return False
+    return hour.begins_ns + HOUR_NS >= start_ns or _last_ns(hour) >= start_ns - 2 * _USUAL_FILE_NS
+
+
+def _plausible_rows(hour: Hour) -> NDArray[np.void]:
+    """Returns the index of *hour* without the garbage that a power cut may leave."""
+    rows = read_rows(hour.folder)
+    is_valid = (rows["file_ms"] < HOUR_MS) & (rows["utc_ns"] > 0)
+    return rows if is_valid.all() else rows[is_valid]
+
+
+def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
+    if hour.begins_ns >= end_ns or not _reaches(hour, start_ns):
+        return np.zeros(0, FRAME_ROW)
+    rows = read_rows(hour.folder)
+    return rows[_available(hour, rows, start_ns, end_ns)]
+
+
+def _available(hour: Hour, rows: NDArray[np.void], start_ns: int, end_ns: int) -> NDArray[np.intp]:
+    """Returns the positions of those *rows* that are in the period and still have their video."""
+    positions = np.flatnonzero((rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns))
+    if not len(positions):
+        return positions
+    files, names = rows["file_ms"][positions], set(names_in(hour.folder))
+    # Files are deleted when the disk is full.
+    deleted = [ms for ms in np.unique(files) if video_name(int(ms)) not in names]
+    return positions[~np.isin(files, deleted)]
+
+
+def _selection(hour: Hour, rows: NDArray[np.void]) -> NDArray[np.void]:
+    selection = np.zeros(len(rows), SELECTED_ROW)
+    for name in FRAME_ROW.names or ():
+        selection[name] = rows[name]
+    selection["hour"] = hour.name.encode()
+    return selection

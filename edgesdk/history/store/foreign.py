@@ -1,0 +1,161 @@
+"""Reads Frigate and MediaMTX recordings as if this node had recorded them.
+
+The files stay in place. An index of links and frames is built in this node's state directory, one
+hour at a time on demand, and model outputs are stored there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from fractions import Fraction
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from edgesdk.capture.recording.files import locked_folder
+from edgesdk.capture.recording.recorder import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
+from edgesdk.errors import UsageError
+from edgesdk.history.store.archive import HOUR_NS, Archive
+from edgesdk.history.store.hour_files import read_rows
+from edgesdk.history.store.mediamtx import MAX_OFFSET_NS, parse_name, start_times
+from edgesdk.runtime.models.manager import Progress, no_progress
+from edgesdk.support.files import write_atomically
+
+_FRIGATE = re.compile(r"(\d{4}-\d\d-\d\d)/(\d\d)/([^/]+)/(\d\d)\.(\d\d)\.mp4")  # UTC
+_MARGIN_NS = 2 * MAX_OFFSET_NS + HOUR_NS
+
+
+class _File(NamedTuple):
+    camera: str
+    path: Path
+    begins_ns: int
+    certain: bool = True  # False if it is far from the period, and its time zone was not determined
+
+
+def index_recordings(
+    root: Path, state: Path, start_ns: int, end_ns: int, progress: Progress = no_progress
+) -> Archive | None:
+    """Returns an archive of the recordings under *root* from *start_ns* up to *end_ns*.
+
+    Returns None for edgesdk's own recordings and for an unknown layout. *state* is the node's state
+    directory; only hours not yet indexed there are read. Raises UsageError if the period has no
+    recording.
+    """
+    if next(Archive(root).hours(), None) is not None:
+        return None
+    files = sorted(_find(root, start_ns, end_ns), key=lambda file: (file.camera, file.begins_ns))
+    if not files:
+        return None
+    name = hashlib.sha256(str(root.absolute()).encode()).hexdigest()[:16]
+    archive = Archive(state / "recordings" / name)
+    next_of = {one.path: after for one, after in pairwise(files) if one.camera == after.camera}
+    wanted = [f for f in files if start_ns - HOUR_NS < f.begins_ns < end_ns]
+    archive.root.mkdir(parents=True, exist_ok=True)
+    with locked_folder(archive.root):  # concurrent runs share the index
+        begins = {str(file.path.absolute()): file.begins_ns for file in files if file.certain}
+        for hour in list(archive.hours()):
+            _drop_misplaced(hour.folder, begins)
+            if not any(link.exists() for link in hour.folder.glob("*.mp4")):
+                shutil.rmtree(hour.folder)  # its recordings have been deleted
+        if not wanted:
+            raise UsageError(f"{root}: no recording exists for that period")
+        for number, file in enumerate(wanted):
+            progress("reading the recordings' index", number / len(wanted))
+            with suppress(FileNotFoundError):  # deleted meanwhile
+                _index(archive.root / _safe(file.camera), file, next_of.get(file.path))
+    return archive
+
+
+def _find(root: Path, start_ns: int, end_ns: int) -> list[_File]:
+    files, near = [], []
+    for path in (*root.rglob("*.mp4"), *root.rglob("*.ts")):
+        if found := _FRIGATE.fullmatch(str(path.relative_to(root))):
+            day, hour, camera, minute, second = found.groups()
+            with suppress(ValueError):
+                at = datetime.fromisoformat(f"{day} {hour}:{minute}:{second}+00:00")
+                files.append(_File(camera, path, int(at.timestamp()) * 1_000_000_000))
+        elif (segment := parse_name(root, path)) is not None:
+            if start_ns - _MARGIN_NS < segment.named_ns < end_ns + _MARGIN_NS:
+                near.append(segment)
+            else:
+                files.append(_File(segment.camera, path, segment.named_ns, certain=False))
+    starts = zip(near, start_times(near), strict=True)
+    return files + [_File(segment.camera, segment.path, start) for segment, start in starts]
+
+
+def _drop_misplaced(folder: Path, begins: Mapping[str, int]) -> None:
+    """Removes from an hour's index the files that were entered under another time zone."""
+    camera = folder.parents[1]
+    for link in folder.glob("*.mp4"):
+        start = begins.get(os.readlink(link)) if link.is_symlink() else None
+        if start is not None and link != _link(camera, start):
+            rows = read_rows(folder)
+            gone = [ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) == link.name]
+            write_atomically(folder / FRAMES_FILE, rows[~np.isin(rows["file_ms"], gone)].tobytes())
+            link.unlink()
+
+
+def _link(camera: Path, begins_ns: int) -> Path:
+    return hour_folder(camera, begins_ns) / video_name(begins_ns % HOUR_NS // 1_000_000)
+
+
+def _safe(camera: str) -> str:
+    return re.sub(r"[^A-Za-z0-9._-]", "-", camera)
+
+
+def _index(camera: Path, file: _File, after: _File | None) -> None:
+    """Links *file* into its hour's folder and indexes its frames, unless that is already done.
+
+    *after* is the next file. Names have whole seconds, so a file may appear to overlap the next
+    one; its timestamps are then compressed.
+    """
+    import av
+
+    link = _link(camera, file.begins_ns)
+    folder, file_ms = link.parent, file.begins_ns % HOUR_NS // 1_000_000
+    if link.is_symlink():
+        written = max(one.path.stat().st_mtime_ns for one in (file, after or file))
+        if written <= link.lstat().st_mtime_ns:
+            return
+        rows = read_rows(folder)  # it has grown since, or another one has followed
+        write_atomically(folder / FRAMES_FILE, rows[rows["file_ms"] != file_ms].tobytes())
+        link.unlink()
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    try:
+        with av.open(str(file.path)) as video:
+            stream = video.streams.video[0]
+            size = stream.codec_context.width, stream.codec_context.height
+            rate = float(stream.average_rate or 0)
+            found = sorted(
+                (
+                    int(packet.pts * packet.time_base * 1_000_000 + Fraction(1, 2)),
+                    packet.is_keyframe,
+                )
+                for packet in video.demux(stream)
+                if packet.size and packet.pts is not None and packet.pts >= 0 and packet.time_base
+            )
+    except (av.error.FFmpegError, IndexError):
+        return  # being written, or damaged
+    rows = np.zeros(len(found), FRAME_ROW)
+    rows["file_ms"], rows["rate"] = file_ms, rate
+    rows["file_us"], rows["key"] = zip(*found, strict=True) if found else ((), ())
+    rows["width"], rows["height"], rows["incarnation"] = *size, 1
+    times_ns = rows["file_us"].astype(np.float64) * 1000
+    if file.path.suffix == ".ts" and found:
+        times_ns -= times_ns[0]  # MPEG-TS timestamps continue from the previous segment
+    if after is not None and len(found) > 1:
+        lasts_ns = times_ns[-1] * len(found) / (len(found) - 1)
+        times_ns *= min(1.0, (after.begins_ns - file.begins_ns) / max(lasts_ns, 1.0))
+    rows["utc_ns"] = rows["mono_ns"] = file.begins_ns + times_ns.astype(np.int64)
+    rows["sequence"] = rows["utc_ns"] // 1000  # increasing, and the same whenever it is indexed
+    with (folder / FRAMES_FILE).open("ab") as index:
+        index.write(rows.tobytes())
+    link.symlink_to(file.path.absolute())

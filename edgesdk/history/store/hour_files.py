@@ -1,0 +1,181 @@
+"""Distinguishes the files that edgesdk wrote in an hour's folder from all others.
+
+The name is not sufficient: cameras and NVRs use the same layout, and users put copies beside the
+originals. Each file is therefore also recognised by its content, and symbolic links never match.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, HOUR_MS, video_ms, video_tag
+from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
+from edgesdk.history.store.hour_folders import is_packed_name
+from edgesdk.history.store.line_types import decode_json
+from edgesdk.history.store.values import VALUES_FILE, is_value_store
+
+EVENTS_SUFFIX, EVENTS_TAG = ".events", b"edgesdk events "
+"""The end of the name, and the first bytes, of a file of :mod:`~edgesdk.history.events.cache`."""
+
+_HEADER_BYTES = 1 << 16
+_LINE_BYTES = 1 << 24
+_PARQUET = b"PAR1"
+
+
+class HourFiles(NamedTuple):
+    """Lists the entries of an hour's folder by kind; *videos* in the order of their names.
+
+    *frames* (the index) and *values* (with SQLite's side files) belong to the video. *results* has
+    the JSON lines, the Parquet files, their event caches and the annotations.
+    """
+
+    videos: list[Path]
+    frames: list[Path]
+    values: list[Path]
+    results: list[Path]
+    foreign: list[Path]
+
+    @property
+    def recording(self) -> list[Path]:
+        """Returns the files that ``keep`` applies to. The index is last, because it identifies
+        older videos as edgesdk's.
+        """
+        return [*self.videos, *self.values, *self.frames]
+
+
+class _Captured(msgspec.Struct):
+    utc_ns: int
+
+
+class StoredResult(msgspec.Struct):
+    """Holds the fields of a stored result that say which frame it is of."""
+
+    app: str
+    captured: _Captured
+    incarnation: int = 0
+    sequence: int = 0
+
+
+def stored_result(line: bytes) -> StoredResult:
+    """Decodes a line of results. Raises ValueError and msgspec.DecodeError."""
+    return msgspec.convert(decode_json(line), StoredResult)
+
+
+def hour_files(folder: Path) -> HourFiles:
+    """Sorts the entries of *folder*. Raises HistoryError where its values are of a newer format,
+    and OSError."""
+    with os.scandir(folder) as entries:
+        listed = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
+    found = HourFiles([], [], [], [], [])
+    indexed: set[int] = set()
+    if listed.get(FRAMES_FILE) and _is_index(rows := read_rows(folder), folder / FRAMES_FILE):
+        found.frames.append(folder / FRAMES_FILE)
+        indexed = set(np.unique(rows["file_ms"]).tolist())
+    has_values = listed.get(VALUES_FILE) and is_value_store(folder / VALUES_FILE)
+    for name, regular in sorted(listed.items()):
+        file, file_ms = folder / name, video_ms(name)
+        if file in found.frames:
+            continue
+        if regular and file_ms is not None and (file_ms in indexed or _is_tagged(file, file_ms)):
+            found.videos.append(file)
+        elif regular and has_values and re.fullmatch(rf"{VALUES_FILE}(-wal|-shm|-journal)?", name):
+            found.values.append(file)
+        elif regular and is_results_file(file):
+            found.results.append(file)
+        else:
+            found.foreign.append(file)
+    return found
+
+
+def read_rows(folder: Path) -> NDArray[np.void]:
+    """Returns the index of an hour's *folder*, as rows of FRAME_ROW."""
+    try:
+        data = (folder / FRAMES_FILE).read_bytes()
+    except OSError:
+        return np.zeros(0, FRAME_ROW)
+    # A killed process may have left half a row.
+    return np.frombuffer(data[: len(data) // FRAME_ROW.itemsize * FRAME_ROW.itemsize], FRAME_ROW)
+
+
+def is_results_file(file: Path) -> bool:
+    """Returns whether *file*, in an hour's folder, holds results or annotations of edgesdk."""
+    with suppress(OSError):
+        if file.is_symlink() or not file.is_file():
+            return False
+        if file.name == VERDICTS_FILE:
+            return _begins_with(file, lambda line: bool(msgspec.json.decode(line, type=Verdict)))
+        if file.suffix == ".jsonl":
+            return _begins_with(file, lambda line: stored_result(line).app == file.stem)
+        if is_packed_name(file):
+            return _has_result_columns(file)
+        if file.suffix == EVENTS_SUFFIX:
+            with file.open("rb") as stream:
+                return stream.read(len(EVENTS_TAG)) == EVENTS_TAG
+        if file.suffix == ".packing":  # of a process that was killed
+            with file.open("rb") as stream:
+                return stream.read(len(_PARQUET)) == _PARQUET
+    return False
+
+
+def delete_files(files: Iterable[Path]) -> int:
+    """Deletes *files*; returns their size in bytes. Raises OSError."""
+    size = 0
+    for file in files:
+        with suppress(FileNotFoundError):
+            held = file.lstat().st_size
+            file.unlink()
+            size += held
+    return size
+
+
+def remove_if_empty(hour: Path) -> None:
+    """Removes the folder of an *hour* and that of its day, if nothing is left in them."""
+    with suppress(OSError):
+        hour.rmdir()
+        hour.parent.rmdir()
+
+
+def _is_index(rows: NDArray[np.void], file: Path) -> bool:
+    if not len(rows):
+        return not file.stat().st_size
+    # A power cut may leave garbage at the end.
+    first = rows[:16]
+    flags = np.frombuffer(first["key"].tobytes(), np.uint8)
+    return bool((first["file_ms"] < HOUR_MS).all() and (flags < 2).all() and first["utc_ns"].any())
+
+
+def _is_tagged(file: Path, file_ms: int) -> bool:
+    with suppress(OSError), file.open("rb") as stream:
+        return video_tag(file_ms).encode() in stream.read(_HEADER_BYTES)
+    return False
+
+
+def _begins_with(file: Path, is_ours: Callable[[bytes], bool]) -> bool:
+    """Returns whether one of the first lines of *file* is ours; the very first may be torn."""
+    with file.open("rb") as stream:
+        for line in islice(iter(lambda: stream.readline(_LINE_BYTES), b""), 2):
+            with suppress(msgspec.DecodeError, ValueError, RecursionError):
+                return is_ours(line)
+    return False
+
+
+def _has_result_columns(file: Path) -> bool:
+    """Looks for the columns of results in the schema, with which a Parquet footer begins."""
+    with file.open("rb") as stream:
+        stream.seek(-8, os.SEEK_END)
+        end = stream.read(8)
+        if end[4:] != _PARQUET:
+            return False
+        stream.seek(-8 - int.from_bytes(end[:4], "little"), os.SEEK_END)
+        footer = stream.read(_HEADER_BYTES)
+    return b"incarnation" in footer and b"timings_ns" in footer

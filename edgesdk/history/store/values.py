@@ -1,0 +1,463 @@
+"""Stores model outputs and gate decisions.
+
+Runs over recordings reuse them, so a different threshold, line or tracker needs no inference. Each
+hour of a camera has one SQLite file, keyed by the operator id and the frame's incarnation and
+sequence.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import queue
+import sqlite3
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.recording.files import hour_folder, locked_folder
+from edgesdk.errors import HistoryError, WireError
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.support.records import Provenance
+from edgesdk.support.stores import check_version
+
+log = logging.getLogger(__name__)
+
+VALUES_FILE = "values.sqlite"
+VALUES_VERSION = 1
+FrameKey = tuple[int, int]
+"""A frame's incarnation and sequence."""
+
+# Files of release 9540f5f lack the last two tables, and that release ignores them. ``replayed``
+# lists what runs over recordings have added.
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS executions(
+    id INTEGER PRIMARY KEY, provenance BLOB NOT NULL UNIQUE);
+CREATE TABLE IF NOT EXISTS vals(
+    operator TEXT, incarnation INTEGER, sequence INTEGER, executions TEXT, value BLOB,
+    PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS gates(
+    operator TEXT, incarnation INTEGER, sequence INTEGER, passed INTEGER,
+    PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS frame_times(
+    incarnation INTEGER, sequence INTEGER, utc_ns INTEGER,
+    PRIMARY KEY(incarnation, sequence)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS replayed(
+    operator TEXT, incarnation INTEGER, sequence INTEGER,
+    PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
+"""
+# The limit on values waiting to be written. Further ones are dropped and counted.
+_WAITING = 20_000
+_BATCH_SECONDS = 0.5
+_FRAMES = """
+SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
+"""
+_HOUR_NS = 3600 * 1_000_000_000
+_TELL_SECONDS = 60.0
+
+
+class StoredValue(NamedTuple):
+    """Holds one operator's values for a frame, one per input image."""
+
+    values: list[Any]
+    made_by: list[Provenance]
+
+
+class KeptValue(NamedTuple):
+    """Holds a pending write: values (or their packed bytes from a peer) with provenance, or a gate
+    decision. None deletes a value.
+    """
+
+    camera: str
+    utc_ns: int
+    incarnation: int
+    sequence: int
+    operator: str
+    content: tuple[Sequence[Any] | bytes, Sequence[Provenance]] | bool | None
+
+
+class ValueWriter:
+    """Writes values on a background thread, so that pipelines never wait for the disk.
+
+    *folder_of* returns a camera's folder. *live* is False in a run over recordings. A failed or
+    hung disk loses values but no frames; the losses are counted in ``lost`` and logged.
+    """
+
+    def __init__(self, folder_of: Callable[[str], Path], *, live: bool = True) -> None:
+        self.lost = 0
+        self._folder_of, self._live = folder_of, live
+        self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
+        self._writing = 0
+        self._tell_at = 0.0
+        self._closed = False
+        self._thread = threading.Thread(target=self._run, name="history", daemon=True)
+        self._thread.start()
+
+    def keep(
+        self,
+        camera: str,
+        operator: str,
+        info: FrameInfo,
+        values: Sequence[Any],
+        made_by: Sequence[Provenance],
+    ) -> None:
+        """Stores an operator's values for a frame, one per image. Never blocks or raises."""
+        self._put(camera, operator, info, (values, made_by))
+
+    def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
+        """Stores whether a gate passed a frame. Never blocks or raises."""
+        self._put(camera, operator, info, passed)
+
+    def delete(self, camera: str, operator: str, info: FrameInfo) -> None:
+        """Deletes a value that cannot be read. Never blocks or raises."""
+        self._put(camera, operator, info, None)
+
+    def close(self, timeout: float = 1.0) -> None:
+        """Flushes for up to *timeout* seconds, and stops. Idempotent."""
+        if self._closed:
+            return
+        self._closed, until = True, time.monotonic() + timeout
+        with contextlib.suppress(queue.Full):
+            self._queue.put(None, timeout=timeout)
+        self._thread.join(max(0.0, until - time.monotonic()))
+        if self._thread.is_alive():
+            self._tell_at = 0.0
+            self._lose(self._writing + max(0, self._queue.qsize() - 1), "the disk is too slow")
+
+    def _put(self, camera: str, operator: str, info: FrameInfo, content: Any) -> None:
+        frame = info.capture_utc_ns, info.incarnation, info.sequence
+        try:
+            self._queue.put_nowait(KeptValue(camera, *frame, operator, content))
+        except queue.Full:
+            self._lose(1, "the disk is too slow")
+
+    def _lose(self, count: int, reason: object) -> None:
+        self.lost += count
+        if count and time.monotonic() >= self._tell_at:
+            self._tell_at = time.monotonic() + _TELL_SECONDS
+            log.warning("%d model outputs could not be stored so far: %s", self.lost, reason)
+
+    def _run(self) -> None:
+        ended = False
+        while not ended:
+            entries, ended = self._gathered()
+            self._writing = len(entries)
+            by_hour: dict[tuple[str, int], list[KeptValue]] = {}
+            for entry in entries:
+                by_hour.setdefault((entry.camera, entry.utc_ns // _HOUR_NS), []).append(entry)
+            for found in by_hour.values():
+                self._write(found)
+            self._writing = 0
+
+    def _gathered(self) -> tuple[list[KeptValue], bool]:
+        """Returns the entries queued within half a second, and whether they are the last."""
+        entries: list[KeptValue] = []
+        until = time.monotonic() + _BATCH_SECONDS
+        while (left := until - time.monotonic()) > 0 and len(entries) < _WAITING:
+            try:
+                entry = self._queue.get(timeout=left)
+            except queue.Empty:
+                break
+            if entry is None:
+                return entries, True
+            entries.append(entry)
+        return entries, False
+
+    def _write(self, entries: Sequence[KeptValue]) -> None:
+        try:
+            folder = hour_folder(self._folder_of(entries[0].camera), entries[0].utc_ns)
+            self.lost += write_values(folder, entries, live=self._live)
+        except (OSError, sqlite3.Error, HistoryError) as error:
+            self._lose(len(entries), error)
+
+
+def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = True) -> int:
+    """Writes *entries* of one camera to the hour in *folder*; returns how many have no form in
+    which they can be stored. *live*: see :class:`ValueWriter`. Raises OSError, sqlite3.Error, and
+    HistoryError where the file has a newer format."""
+    lost = 0
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with locked_folder(folder), _writing(folder / VALUES_FILE) as database, database:
+        frames = {(entry.incarnation, entry.sequence, entry.utc_ns) for entry in entries}
+        database.executemany("INSERT OR IGNORE INTO frame_times VALUES(?,?,?)", frames)
+        for entry in entries:
+            key = entry.operator, entry.incarnation, entry.sequence
+            try:
+                if _store(database, key, entry) and not live:
+                    database.execute("INSERT OR IGNORE INTO replayed VALUES(?,?,?)", key)
+            except WireError:
+                lost += 1
+    return lost
+
+
+def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptValue) -> bool:
+    """Writes one entry; returns whether it was added. Raises WireError."""
+    from edgesdk.models.wire import pack_values  # it imports OpenCV, which a query does not need
+
+    if entry.content is None:
+        database.execute("DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?", key)
+        return False
+    if isinstance(entry.content, bool):
+        # Keep the live decision: a gate started at another frame may decide differently.
+        sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
+        return database.execute(sql, (*key, entry.content)).rowcount > 0
+    values, made_by = entry.content
+    data = values if isinstance(values, bytes) else pack_values(values)
+    numbers = ",".join(str(_execution(database, one)) for one in made_by)
+    database.execute("INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)", (*key, numbers, data))
+    return True
+
+
+@contextlib.contextmanager
+def _writing(file: Path) -> Iterator[sqlite3.Connection]:
+    with contextlib.closing(sqlite3.connect(file, timeout=10)) as database:
+        marked = _version(database, file)
+        database.execute("PRAGMA journal_mode=WAL")
+        database.execute("PRAGMA synchronous=NORMAL")
+        if not marked:
+            database.executescript(f"BEGIN;{_SCHEMA}PRAGMA user_version={VALUES_VERSION};COMMIT;")
+        yield database
+
+
+def _open_to_read(file: Path, *, locked: bool = False) -> sqlite3.Connection:
+    """Opens *file*, also on a read-only disk. *locked*: nobody writes meanwhile. Raises
+    sqlite3.Error, and HistoryError where it has a newer format."""
+    # Otherwise SQLite creates its side files first, and fails where it cannot.
+    alone = (locked or not os.access(file.parent, os.W_OK)) and not os.path.exists(f"{file}-wal")
+    uri = f"{file.absolute().as_uri()}?mode=ro&immutable={int(alone)}"
+    database = sqlite3.connect(uri, uri=True, check_same_thread=False)
+    try:
+        _version(database, file)
+    except BaseException:
+        database.close()
+        raise
+    return database
+
+
+def _open_on_full_disk(file: Path) -> sqlite3.Connection:
+    """Opens *file* in a locked folder as :func:`_open_to_read` does, also without room for the
+    shared-memory file that a write-ahead log usually needs."""
+    try:
+        return _open_to_read(file, locked=True)
+    except sqlite3.OperationalError:
+        # https://www.sqlite.org/wal.html#use_of_wal_without_shared_memory
+        database = sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&vfs=unix-none", uri=True)
+    try:
+        database.execute("PRAGMA locking_mode=EXCLUSIVE")
+        _version(database, file)
+    except BaseException:
+        database.close()
+        raise
+    return database
+
+
+def _version(database: sqlite3.Connection, file: Path) -> int:
+    """Returns the format version, 0 if unmarked. Raises HistoryError for a newer one."""
+    found = int(database.execute("PRAGMA user_version").fetchone()[0])
+    check_version(file, found, VALUES_VERSION, HistoryError)
+    return found
+
+
+def _tables(database: sqlite3.Connection) -> set[str]:
+    return {name for (name,) in database.execute("SELECT name FROM sqlite_master")}
+
+
+def is_value_store(file: Path) -> bool:
+    """Returns whether edgesdk wrote *file*, in a folder that the caller has locked. Raises
+    HistoryError where it has a newer format, or cannot be read now."""
+    try:
+        with contextlib.closing(_open_on_full_disk(file)) as database:
+            tables = _tables(database)
+    except sqlite3.OperationalError as error:
+        raise HistoryError(f"{file} cannot be read: {error}") from None
+    except sqlite3.DatabaseError as error:
+        return "malformed" in str(error)  # damaged, as opposed to "not a database"
+    return not tables or {"vals", "executions"} <= tables
+
+
+def stored_frames(file: Path) -> tuple[dict[FrameKey, int], dict[FrameKey, int]]:
+    """Returns how many values and gate decisions each frame has in *file*, and the capture times
+    that it knows. The caller has locked the folder. Raises sqlite3.Error and HistoryError."""
+    counts: Counter[FrameKey] = Counter()
+    with contextlib.closing(_open_on_full_disk(file)) as database:
+        tables = _tables(database)
+        for table in tables & {"vals", "gates"}:
+            counts.update(database.execute(f"SELECT incarnation, sequence FROM {table}"))  # noqa: S608
+        rows = database.execute("SELECT * FROM frame_times") if "frame_times" in tables else ()
+        return counts, {(incarnation, sequence): at for incarnation, sequence, at in rows}
+
+
+def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
+    """Deletes and overwrites all that *file* has of *frames*. Raises HistoryError."""
+    try:
+        with _writing(file) as database:
+            database.executescript(
+                "PRAGMA secure_delete=ON; PRAGMA temp_store=MEMORY;"
+                "CREATE TEMP TABLE gone(incarnation INTEGER, sequence INTEGER)"
+            )
+            with database:
+                database.executemany("INSERT INTO gone VALUES(?,?)", frames)
+                for table in ("vals", "gates", "frame_times", "replayed"):
+                    where = "(incarnation, sequence) IN (SELECT * FROM gone)"
+                    database.execute(f"DELETE FROM {table} WHERE {where}")  # noqa: S608
+            database.execute("VACUUM")  # pages that were freed before hold old copies
+            database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    except sqlite3.Error as error:
+        raise HistoryError(f"{file}: model outputs were not deleted: {error}") from None
+
+
+def _execution(database: sqlite3.Connection, provenance: Provenance) -> int:
+    data = msgspec.json.encode(provenance)
+    database.execute("INSERT OR IGNORE INTO executions(provenance) VALUES(?)", (data,))
+    found = database.execute("SELECT id FROM executions WHERE provenance = ?", (data,))
+    return int(found.fetchone()[0])
+
+
+def sample_incarnations(file: Path) -> dict[int, int]:
+    """Returns the incarnation of the first and last frame of each in a file of values, by capture
+    time. Empty if it cannot be read, or has no times."""
+    samples = {}
+    with (
+        contextlib.suppress(sqlite3.Error, HistoryError),
+        contextlib.closing(_open_to_read(file, locked=True)) as database,
+    ):
+        for incarnation, first_ns, last_ns in database.execute(
+            "SELECT incarnation, min(utc_ns), max(utc_ns) FROM frame_times GROUP BY 1 ORDER BY 1"
+        ):
+            samples[first_ns] = samples[last_ns] = incarnation
+    return samples
+
+
+def last_incarnation(file: Path) -> int:
+    """Returns the highest incarnation in a file of values; 0 where it has none."""
+    try:
+        with contextlib.closing(_open_to_read(file)) as database:
+            found = database.execute("SELECT max(incarnation) FROM vals").fetchone()
+            return int(found[0] or 0)
+    except (sqlite3.Error, HistoryError):
+        return 0
+
+
+class ValueReader:
+    """Reads the values of one camera. For one thread; damaged values count as missing.
+
+    Its methods raise HistoryError where a file has a newer format. ``damage`` describes the
+    last file that could not be read.
+    """
+
+    def __init__(self, camera: Path) -> None:
+        self.damage = ""
+        self._camera = camera
+        self._hours: dict[Path, sqlite3.Connection | None] = {}
+        self._tables: dict[Path, set[str]] = {}
+        self._provenance: dict[tuple[Path, str], Provenance] = {}
+
+    def value(
+        self, operator: str, frame: tuple[int, int], utc_ns: int, expected: int
+    ) -> StoredValue | None:
+        """Returns the values of *operator* for the *expected* images of *frame*; None if they are
+        not stored.
+        """
+        from edgesdk.models.wire import unpack_values
+
+        folder = hour_folder(self._camera, utc_ns)
+        found = self._one(
+            folder,
+            "SELECT executions, value FROM vals WHERE operator=? AND incarnation=? AND sequence=?",
+            (operator, *frame),
+        )
+        if found is None:
+            return None
+        try:
+            made_by = [self._made_by(folder, number) for number in found[0].split(",") if number]
+            return StoredValue(unpack_values(found[1], expected=expected), made_by)
+        except (WireError, LookupError, msgspec.MsgspecError) as error:
+            log.warning("history: a value of %s is damaged: %s", folder, error)
+            return None
+
+    def has(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
+        """Returns whether a value of *operator* is stored for *frame*."""
+        sql = "SELECT 1 FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
+        return self._one(hour_folder(self._camera, utc_ns), sql, (operator, *frame)) is not None
+
+    def is_replayed(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
+        """Returns whether a run over recordings stored this value or decision, not a live one."""
+        folder = hour_folder(self._camera, utc_ns)
+        if self._open(folder) is None or "replayed" not in self._tables[folder]:
+            return False
+        sql = "SELECT 1 FROM replayed WHERE operator=? AND incarnation=? AND sequence=?"
+        return self._one(folder, sql, (operator, *frame)) is not None
+
+    def known(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
+        """Returns for each of *rows* (SELECTED_ROW) whether any value or gate decision
+        is stored.
+        """
+        found = np.zeros(len(rows), np.bool_)
+        frames = list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
+        hours = rows["utc_ns"] // _HOUR_NS
+        for hour in np.unique(hours).tolist():
+            database = self._open(hour_folder(self._camera, hour * _HOUR_NS))
+            if database is not None:
+                stored = set(database.execute(_FRAMES))
+                at = np.flatnonzero(hours == hour)
+                found[at] = [frames[index] in stored for index in at]
+        return found
+
+    def gate(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool | None:
+        """Returns whether gate *operator* let *frame* pass; None if it never saw it."""
+        sql = "SELECT passed FROM gates WHERE operator=? AND incarnation=? AND sequence=?"
+        found = self._one(hour_folder(self._camera, utc_ns), sql, (operator, *frame))
+        return None if found is None else bool(found[0])
+
+    def close(self) -> None:
+        """Closes the files. Idempotent."""
+        for database in self._hours.values():
+            if database is not None:
+                database.close()
+        self._hours.clear()
+
+    def _open(self, folder: Path) -> sqlite3.Connection | None:
+        if folder not in self._hours:
+            if len(self._hours) > 2:  # frames come in order
+                self.close()
+            file = folder / VALUES_FILE
+            self._hours[folder] = None
+            if file.exists():
+                try:
+                    database = _open_to_read(file)
+                    # A concurrent run may just have created it.
+                    tables = self._tables[folder] = _tables(database)
+                    self._hours[folder] = database if "gates" in tables else None
+                except sqlite3.Error as error:
+                    self._report(file, error)
+        return self._hours[folder]
+
+    def _one(self, folder: Path, sql: str, key: tuple[Any, ...]) -> Any:
+        database = self._open(folder)
+        try:
+            return None if database is None else database.execute(sql, key).fetchone()
+        except sqlite3.Error as error:
+            self._report(folder / VALUES_FILE, error)
+            self._hours[folder] = None
+            return None
+
+    def _report(self, file: Path, error: sqlite3.Error) -> None:
+        self.damage = f"{file} cannot be read: {error}"
+        log.warning("history: %s", self.damage)
+
+    def _made_by(self, folder: Path, number: str) -> Provenance:
+        key = folder, number
+        if key not in self._provenance:
+            found = self._one(folder, "SELECT provenance FROM executions WHERE id=?", (number,))
+            if found is None:
+                raise LookupError(f"execution {number} is missing")
+            self._provenance[key] = msgspec.json.decode(found[0], type=Provenance)
+        return self._provenance[key]

@@ -1,0 +1,1 @@
+"""Measures ladders and calibrates scores on a camera's recordings."""

@@ -1,0 +1,98 @@
+"""Calibrates a detector's scores for one camera, or reverts the last calibration."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from edgesdk.config import Config
+from edgesdk.errors import UsageError
+from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.location import history_root
+from edgesdk.history.store.spans import parse_span
+from edgesdk.history.tuning.adaptation import film_pictures, learn, recorded_pictures, teacher_of
+from edgesdk.models import ModelRegistry
+from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
+from edgesdk.runtime.node_spec import cache_directory, state_directory
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, check_heads, read_heads, write_heads
+
+
+class AdaptDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of ``models adapt --json``.
+
+    head: the digest of the score head now in use.
+    before, after: average precision on *pictures* held-out frames that contain *things* objects.
+    """
+
+    schema: Literal[1] = 1
+    command: Literal["models adapt"] = "models adapt"
+    camera: str
+    model: str
+    teacher: str | None = None
+    outcome: Literal["accepted", "trial", "refused", "undone"]
+    head: str | None
+    before: float | None = None
+    after: float | None = None
+    pictures: int = 0
+    things: int = 0
+    file: str
+
+
+def adapt_model(
+    settings: Config,
+    name: str,
+    camera: str,
+    *,
+    since: str,
+    pictures: int,
+    until: str | None = None,
+    history: Path | None = None,
+    teacher: str | None = None,
+    undo: bool = False,
+    progress: Progress = no_progress,
+) -> AdaptDocument:
+    """Adapts the model *name* to *camera* (``NAME`` or ``NAME=VIDEO``), and stores the result.
+
+    The arguments are the options of ``edgesdk models adapt``. Raises UsageError and ModelError.
+    """
+    state, registry = state_directory(settings.node), ModelRegistry(cache_directory(settings.node))
+    check_heads(state)
+    card = registry.resolve(name)
+    camera, film, uri = camera.partition("=")
+    known = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
+    if undo:
+        if known.trial is None and known.head is None:
+            raise UsageError(f"{card.name} is not adapted to {camera}, so there is nothing to undo")
+        done, master = None, None
+    else:
+        if film:
+            chosen = film_pictures(uri, pictures)
+        else:
+            archive = Archive(history_root(settings, history))
+            chosen = recorded_pictures(archive, camera, *parse_span(since, until), pictures)
+        master = teacher_of(card, registry) if teacher is None else None
+        if teacher not in (None, "none"):
+            master = registry.resolve(teacher)
+        with (
+            closing(open_sessions(registry, settings.node)) as loader,
+        ):
+            words = f"processing {camera}" + (f", with {master.name}" if master else "")
+            done = learn(
+                known, card, master, loader, chosen, lambda n: progress(words, min(1, n / pictures))
+            )
+    model, judged = (known.undo(), None) if done is None else (done.model, done.judgement)
+    return AdaptDocument(
+        camera=camera,
+        model=card.name,
+        teacher=None if master is None else master.name,
+        outcome="undone" if done is None else done.outcome,
+        head=None if model.head is None else model.head.digest,
+        before=None if judged is None else round(judged.before, 4),
+        after=None if judged is None else round(judged.after, 4),
+        pictures=0 if judged is None else judged.pictures,
+        things=0 if judged is None else judged.things,
+        file=str(write_heads(state, camera, card.digest, model)),
+    )

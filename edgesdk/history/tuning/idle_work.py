@@ -1,0 +1,68 @@
+"""Runs a node's background work in a separate process, using idle CPU time.
+
+It accepts or rejects score heads on trial, and measures ladders that are missing or were measured
+on a different scene.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from edgesdk.config import Config, read_value
+from edgesdk.errors import EdgeError
+from edgesdk.graph import Application
+from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.store.archive import HOUR_NS, Archive
+from edgesdk.history.tuning.adaptation import judge_trials
+from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
+from edgesdk.runtime import Node
+from edgesdk.runtime.node_spec import resolve, state_directory
+from edgesdk.runtime.pipeline.ladders import write_ladders
+
+log = logging.getLogger(__name__)
+
+_PICTURES = 600
+
+
+def renew_ladders(root: Path, config: Config) -> None:
+    """Measures the ladders that the applications of *config* lack, and those of cameras whose scene
+    has changed, on the last hour of recordings in *root*.
+    """
+    archive, state = Archive(root), state_directory(config.node)
+    now = time.time_ns()
+    for placement in resolve(config, standing=True).placements:
+        app = placement.application
+        for camera in placement.cameras if app.accuracy < 1 and not app.exact else ():
+
+            @contextmanager
+            def open_node(compared: Application[Any], camera: str = camera) -> Iterator[Node]:
+                machine = Config(node=config.node)
+                excerpt = Excerpt(archive, _PICTURES)
+                span = now - HOUR_NS, now
+                with node_of_the_past(excerpt, [compared], [camera], *span, config=machine) as node:
+                    yield node
+
+            search = LadderSearch(app, camera, open_node, config.node, _PICTURES)
+            try:
+                if not search.is_done():
+                    write_ladders(state, camera, search.run())
+            except (EdgeError, OSError) as error:
+                log.info("%s has no new ladder: %s", camera, error)
+
+
+def main() -> None:
+    """Runs all idle work for the folder and configuration on the command line."""
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    root = Path(sys.argv[1])
+    config = msgspec.json.decode(sys.argv[2], type=Config, dec_hook=read_value)
+    judge_trials(root, config.node)
+    renew_ladders(root, config)

@@ -1,0 +1,1 @@
+"""Decodes single recorded frames, and cuts clips."""

@@ -1,0 +1,142 @@
+"""Encodes decoded frames as H.264 of one size, optionally with their boxes drawn in."""
+
+from __future__ import annotations
+
+import colorsys
+import weakref
+from collections.abc import Callable
+from fractions import Fraction
+from typing import Any
+
+import av
+import cv2
+import numpy as np
+
+from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
+from edgesdk.core.ring import ColourRange, ColourSpace
+from edgesdk.errors import HistoryError
+from edgesdk.history.video.overlay import Overlay, OverlayBox, boxes_at
+
+CLOCK = Fraction(1, 90_000)
+"""The time base of clips."""
+
+_FONT = cv2.FONT_HERSHEY_SIMPLEX
+# For the scaler (SWS_CS_*), and for a stream's tags (AVColorSpace, AVColorRange).
+_MATRICES = {ColourSpace.BT709: (1, 1), ColourSpace.BT601: (5, 6)}
+_LIMITED_RANGE = 1
+
+
+class ClipEncoder:
+    """Adds a video stream of *size* to *output*. Frames of another shape get black bars.
+
+    *step_us* is the usual frame interval. *overlay* returns the boxes of a period in UTC
+    nanoseconds. With *preview*, the longest side in pixels, it is quick to encode. Raises
+    HistoryError without libx264.
+    """
+
+    def __init__(
+        self,
+        output: Any,
+        size: tuple[int, int],
+        step_us: int,
+        overlay: Callable[[int, int], Overlay] | None,
+        *,
+        preview: int,
+    ) -> None:
+        if "libx264" not in av.codecs_available:
+            raise HistoryError("encoding needs libx264, which this installation of PyAV lacks")
+        scale = min(1.0, preview / max(*size, 1)) if preview else 1.0
+        self._size = self._inner = _even(size, scale)
+        self._output, self._overlay_of = output, overlay
+        self._overlay: Overlay = {}
+        self._step = max(1, round(step_us * CLOCK.denominator / 1e6))
+        rate = Fraction(1_000_000, step_us).limit_denominator(1001)
+        preset, quality = ("ultrafast", "26") if preview else ("veryfast", "22")
+        options = {"preset": preset, "crf": quality, "bf": "0"}
+        self._stream = output.add_stream("libx264", rate=rate, options=options)
+        self._stream.time_base = CLOCK
+        context = self._stream.codec_context
+        context.width, context.height = self._size
+        context.pix_fmt, context.time_base = "yuv420p", CLOCK
+        context.gop_size, context.thread_count = max(1, round(2 * rate)), 2
+        # Some players ignore the tag, so the matrix is the one that they assume for this size.
+        self._space = default_colour_space(*self._size)
+        context.colorspace, context.color_range = _MATRICES[self._space][1], _LIMITED_RANGE
+        self._scaler = av.video.reformatter.VideoReformatter()
+        self._converter = FrameConverter(accurate=True)
+        weakref.finalize(self, self._converter.close)  # also if the clip is aborted
+
+    def begin(self, size: tuple[int, int], start_us: int, end_us: int) -> None:
+        """Prepares for frames of the displayed *size*, captured in a period of UTC microseconds."""
+        scale = min(whole / max(1, side) for whole, side in zip(self._size, size, strict=True))
+        self._inner = _even(size, scale)
+        if all(whole - side <= 2 for whole, side in zip(self._size, self._inner, strict=True)):
+            self._inner = self._size
+        if self._overlay_of is not None:
+            self._overlay = self._overlay_of(start_us * 1000, end_us * 1000)
+
+    def add(self, frame: Any, tick: int, utc_us: int) -> None:
+        """Encodes *frame*, which is shown at *tick* of :data:`CLOCK`."""
+        boxes = boxes_at(self._overlay, utc_us / 1000)
+        space, levels = frame_colours(frame)
+        is_unchanged = self._overlay_of is None and self._inner == self._size
+        if is_unchanged and space is self._space and not is_turned(frame):
+            source_range = "JPEG" if levels is ColourRange.FULL else "MPEG"
+            frame = self._as_yuv(frame, source_range)
+        else:
+            pixels: Any = self._converter.pixels(frame)
+            if pixels.shape[1::-1] != self._inner:
+                pixels = cv2.resize(pixels, self._inner, interpolation=cv2.INTER_AREA)
+            for box in boxes:
+                _draw(pixels, box)
+            left, top = ((a - b) // 2 for a, b in zip(self._size, self._inner, strict=True))
+            padded = np.pad(pixels, ((top, top), (left, left), (0, 0))) if left or top else pixels
+            frame = self._as_yuv(av.VideoFrame.from_ndarray(padded, "bgr24"), "JPEG")
+        frame.pts, frame.time_base = tick, CLOCK
+        frame.pict_type = av.video.frame.PictureType.NONE  # or MJPEG would give only key frames
+        self._write(frame)
+
+    def close(self) -> None:
+        """Writes the frames that the encoder still holds."""
+        self._write(None)
+
+    def _as_yuv(self, frame: Any, source_range: str) -> Any:
+        """Converts an RGB frame, or one in the clip's colour space, to the clip's format."""
+        matrix = _MATRICES[self._space][0]
+        return self._scaler.reformat(
+            frame,
+            *self._size,
+            "yuv420p",
+            src_colorspace=matrix,
+            dst_colorspace=matrix,
+            src_color_range=source_range,
+            dst_color_range="MPEG",
+            interpolation="AREA",
+        )
+
+    def _write(self, frame: Any) -> None:
+        for packet in self._stream.encode(frame):
+            packet.duration = self._step
+            self._output.mux_one(packet)
+
+
+def _even(size: tuple[int, int], scale: float) -> tuple[int, int]:
+    width, height = (max(2, round(side * scale) // 2 * 2) for side in size)
+    return width, height
+
+
+def _draw(pixels: Any, box: OverlayBox) -> None:
+    height, width = pixels.shape[:2]
+    corners = np.nan_to_num(np.array(box[:4])).clip(0, 1) * (width, height, width, height)
+    x1, y1, x2, y2 = corners.round().astype(int).tolist()
+    number = sum(box.label.encode()) if box.track is None else box.track
+    colour = [255 * part for part in colorsys.hsv_to_rgb(number * 0.618034 % 1, 0.7, 1.0)]
+    scale = max(1.0, height / 540)
+    cv2.rectangle(pixels, (x1, y1), (x2, y2), colour, round(2 * scale))
+    words = f"{box.label} {box.score:.2f}" if box.track is None else f"{box.label} #{box.track}"
+    words = words.encode("ascii", "replace").decode()  # the font is ASCII only
+    (length, tall), below = cv2.getTextSize(words, _FONT, 0.45 * scale, round(scale))
+    top = max(0, y1 - tall - below - 4)
+    cv2.rectangle(pixels, (x1, top), (x1 + length + 6, top + tall + below + 4), colour, cv2.FILLED)
+    place = x1 + 3, top + tall + 2
+    cv2.putText(pixels, words, place, _FONT, 0.45 * scale, (20, 20, 20), round(scale), cv2.LINE_AA)

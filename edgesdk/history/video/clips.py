@@ -1,0 +1,368 @@
+"""Cuts an MP4 clip from a camera's recordings, by stream copy where possible."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from fractions import Fraction
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import av
+import numpy as np
+
+from edgesdk.capture.recording.files import video_name
+from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.store.archive import SECOND, Archive
+from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder
+from edgesdk.history.video.frame_times import FrameTimes
+from edgesdk.history.video.frames import displayed_size
+from edgesdk.history.video.open_gop import preceding_gop
+from edgesdk.history.video.overlay import Overlay
+from edgesdk.support.durations import format_time
+
+PLAYABLE = ("h264", "hevc", "av1", "vp9")
+"""The codecs that ordinary players accept in MP4."""
+
+_GAP_US = 2_000_000
+_CONTEXT_NS = 60 * SECOND  # of the index around a clip, which may begin at an earlier key frame
+_MP4 = {"movflags": "faststart", "video_track_timescale": str(CLOCK.denominator)}
+
+
+class VideoSegment(NamedTuple):
+    """Describes the part of a recorded file that a clip needs, from *first_us* up to *end_us*.
+
+    Those are times in the file, as is *step_us*, its usual frame interval; *times* converts them to
+    real time. *size* is the width and height in the index.
+    """
+
+    path: Path
+    times: FrameTimes
+    first_us: int
+    end_us: int
+    step_us: int
+    size: tuple[int, int]
+
+    @property
+    def real_step_us(self) -> int:
+        """Returns the usual frame interval in real time."""
+        return max(1, round(self.step_us * self.times.rate))
+
+    def is_followed_by(self, later: VideoSegment) -> bool:
+        """Returns whether *later* continues this segment without a gap."""
+        apart_us = later.times.shown_us(later.first_us) - self.times.shown_us(self.end_us)
+        return abs(apart_us) <= max(_GAP_US, self.real_step_us)
+
+
+class ClipFacts(NamedTuple):
+    """Describes a written clip.
+
+    *marks* pairs seconds in the clip with capture times in UTC milliseconds: at each segment's
+    start, and wherever their difference changes.
+    *reencoded* is why it is no stream copy, or empty. *gaps* counts the periods without video,
+    which are left out. *damaged* names files that could not be read completely.
+    """
+
+    marks: list[tuple[float, float]]
+    end_ms: float
+    seconds: float
+    codec: str
+    reencoded: str
+    gaps: int
+    damaged: list[str]
+
+
+def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> list[VideoSegment]:
+    """Returns the recorded video of *camera* in a period, in order. Raises UsageError if there is
+    none."""
+    if camera not in archive.cameras():
+        listed = ", ".join(archive.cameras()) or "none"
+        raise UsageError(
+            f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
+        )
+    found = []
+    previous: FrameTimes | None = None
+    for hour, rows in archive.indexes(camera, start_ns - _CONTEXT_NS, end_ns + _CONTEXT_NS):
+        rows = rows[np.lexsort((rows["file_us"], rows["file_ms"]))]
+        for file_rows in np.split(rows, np.flatnonzero(np.diff(rows["file_ms"])) + 1):
+            frame_times = FrameTimes(file_rows)
+            if previous is not None:
+                previous.end_before(frame_times)
+            previous = frame_times
+            part = file_rows[(file_rows["utc_ns"] >= start_ns) & (file_rows["utc_ns"] < end_ns)]
+            if not len(part):
+                continue
+            first, times = part[0], part["file_us"].astype(np.int64)
+            step_us = 1e6 / first["rate"] if 0.1 <= first["rate"] <= 1000 else 1e5
+            step_us = max(1, int(np.median(np.diff(times)) if len(times) > 1 else step_us))
+            found.append(
+                VideoSegment(
+                    hour.folder / video_name(int(first["file_ms"])),
+                    frame_times,
+                    int(times[0]),
+                    int(times[-1]) + step_us,
+                    step_us,
+                    (int(first["width"]), int(first["height"])),
+                )
+            )
+    if not found:
+        nearest = archive.nearest(camera, start_ns)
+        hint = "it has no video; set keep in its configuration to record it"
+        if nearest is not None:
+            hint = f"the nearest is at {format_time(nearest - nearest % SECOND)}"
+        raise UsageError(
+            f"camera {camera} has no video from {format_time(start_ns)} to "
+            f"{format_time(end_ns)}: {hint}"
+        )
+    return sorted(found, key=lambda segment: segment.times.captured_us(segment.first_us))
+
+
+def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes] | None:
+    """Returns codec, width, height and parameter sets of *segment*; None if it is unreadable."""
+    with suppress(av.error.FFmpegError, IndexError, OSError), av.open(str(segment.path)) as video:
+        context = video.streams.video[0].codec_context
+        codec = context.codec.canonical_name
+        return codec, context.width, context.height, context.extradata or b""
+    return None
+
+
+def write_clip(
+    segments: Sequence[VideoSegment],
+    file: Path,
+    *,
+    codecs: Sequence[str] = PLAYABLE,
+    overlay: Callable[[int, int], Overlay] | None = None,
+    preview: int = 0,
+    progress: Callable[[float], None] = lambda share: None,
+) -> ClipFacts:
+    """Writes *segments* to *file*, with the index first and timestamps from zero.
+
+    A stream copy begins at the preceding key frame. The video is encoded as H.264 instead if its
+    format changes, if it is not among *codecs*, or to draw boxes: *overlay* returns them for a
+    period in UTC nanoseconds. *preview* limits the longest side of encoded video, and trades
+    quality for speed. *progress* receives the share done, and may raise to abort. Raises
+    HistoryError and OSError.
+    """
+    av.logging.set_level(None)
+    formats = {segment: stream_format(segment) for segment in segments}
+    readable = [segment for segment in segments if formats[segment]]
+    different = {found for found in formats.values() if found}
+    if not different:
+        raise HistoryError(f"{segments[0].path} is damaged or has just been deleted")
+    codec, reason = min(different)[0], ""
+    if overlay is not None:
+        reason = "to draw boxes"
+    elif len(different) > 1:
+        reason = "because the camera's resolution or encoder settings change"
+    elif codec not in codecs:
+        reason = f"because players do not support {codec}"
+    damaged = [str(segment.path) for segment in segments if not formats[segment]]
+    clock = _ClipClock()
+    try:
+        with av.open(str(file), "w", format="mp4", options=_MP4) as output:
+            encoder = None
+            if reason:
+                readable = _as_displayed(readable)
+                size = max((one.size for one in readable), key=lambda size: size[0] * size[1])
+                step_us = readable[0].real_step_us
+                encoder = ClipEncoder(output, size, step_us, overlay, preview=preview)
+            for number, segment in enumerate(readable):
+                progress(number / len(readable))
+                with _reading(segment, damaged) as video:
+                    if encoder is None:
+                        _copy(video, segment, output, clock, damaged)
+                    else:
+                        _encode(video, segment, encoder, clock, damaged)
+            if encoder is not None:
+                encoder.close()
+    except av.error.FFmpegError as error:
+        if isinstance(error, OSError):
+            raise
+        raise HistoryError(f"the clip cannot be written: {error}") from None
+    if not clock.marks:
+        raise HistoryError(f"{readable[0].path} is damaged: no frame of that period can be read")
+    return ClipFacts(
+        clock.marks,
+        clock.marks[-1][1] + clock.end_us / 1000 - clock.marks[-1][0] * 1000,
+        clock.end_us / 1e6,
+        "h264" if reason else codec,
+        reason,
+        clock.gaps,
+        list(dict.fromkeys(damaged)),
+    )
+
+
+@contextmanager
+def clip_file(target: Path, *, overwrite: bool) -> Iterator[Path]:
+    """Yields a temporary name that becomes *target* if the block succeeds. Raises UsageError."""
+    if target.exists() and not target.is_file():
+        raise UsageError(f"{target} is not a regular file; name the clip, such as clip.mp4")
+    if os.path.lexists(target) and not overwrite:
+        raise UsageError(f"{target} exists; choose another name, or replace it with --force")
+    beside = target.with_name(f".{secrets.token_hex(8)}.part").absolute()
+    try:
+        beside.touch(exist_ok=False)
+        yield beside
+        if os.path.lexists(target) and not overwrite:
+            raise UsageError(f"{target} was created by another program meanwhile, and is kept")
+        beside.replace(target)
+    except OSError as error:
+        raise UsageError(f"{target} cannot be written: {error.strerror}") from None
+    finally:
+        with suppress(OSError):
+            beside.unlink()
+
+
+def _as_displayed(segments: Sequence[VideoSegment]) -> list[VideoSegment]:
+    """Applies rotation and pixel aspect, which the index of an undecoded camera lacks."""
+    examples = {segment.size: segment.path for segment in reversed(segments)}
+    sizes = {size: displayed_size(path) or size for size, path in examples.items()}
+    return [segment._replace(size=sizes[segment.size]) for segment in segments]
+
+
+class _ClipClock:
+    """Places segments one after another: at their real distance, or closed up after a gap."""
+
+    def __init__(self) -> None:
+        self.marks: list[tuple[float, float]] = []
+        self.shift_us = 0  # from UTC to the clip's time
+        self.end_us = 0
+        self.gaps = 0
+        self.last_tick = -(1 << 62)
+        self._segment: VideoSegment | None = None
+
+    def continues(self, segment: VideoSegment) -> bool:
+        return self._segment is not None and self._segment.is_followed_by(segment)
+
+    def begin(self, segment: VideoSegment, first_us: int) -> None:
+        """Begins *segment*, whose first frame is shown at *first_us* of its file."""
+        utc_us = segment.times.shown_us(first_us)
+        # Arrival times jitter, and the clock may have been set back.
+        if not self.continues(segment) or utc_us + self.shift_us < self.end_us:
+            self.shift_us = self.end_us - utc_us
+        self.gaps += self._segment is not None and not self.continues(segment)
+        self._segment = segment
+        for shown_us, captured_us in segment.times.marks(first_us, segment.end_us):
+            self.marks.append(((shown_us + self.shift_us) / 1e6, captured_us / 1000))
+
+    def ticks(self, file_us: int, *, shown: bool = True) -> int:
+        """Converts a time in the current file to the clip's time base."""
+        assert self._segment is not None
+        clip_us = self._segment.times.shown_us(file_us) + self.shift_us
+        if shown:
+            self.end_us = max(self.end_us, clip_us + self._segment.real_step_us)
+        return round(clip_us * CLOCK.denominator / 1e6)
+
+
+@contextmanager
+def _reading(segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
+    """Yields the open file, or None if retention has just deleted it."""
+    try:
+        video = av.open(str(segment.path))
+    except (av.error.FFmpegError, OSError):
+        damaged.append(str(segment.path))
+        yield None
+        return
+    with video:
+        yield video
+
+
+def _microseconds(units: int, base: Fraction) -> int:
+    return (2 * units * base.numerator * 1_000_000 + base.denominator) // (2 * base.denominator)
+
+
+def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
+    """Yields the packets that the frames of *segment* depend on, in decoding order."""
+    if video is None:
+        return
+    stream = video.streams.video[0]
+    lead: list[Any] = []
+    # Half an interval: the times of other NVRs' frames are approximate.
+    begun, last_us = False, segment.end_us - segment.step_us // 2
+    try:
+        for packet in video.demux(stream):
+            if not packet.size or packet.pts is None:
+                continue
+            if packet.is_corrupt:  # the end of a file that is being written, or was cut off
+                return
+            shown_us = _microseconds(packet.pts, stream.time_base)
+            if not begun and packet.is_keyframe and shown_us <= segment.first_us:
+                lead.clear()
+            if begun or lead or packet.is_keyframe:
+                lead.append(packet)
+            if segment.first_us <= shown_us <= last_us and lead:
+                # With B-frames this includes later frames, and then all frames before those.
+                latest = max(one.pts for one in lead)
+                begun, last_us = True, max(last_us, _microseconds(latest, stream.time_base))
+                yield from lead
+                lead.clear()
+            elif _microseconds(packet.dts or 0, stream.time_base) > last_us:
+                return
+    except av.error.FFmpegError:
+        damaged.append(str(segment.path))
+
+
+def _copy(
+    video: Any, segment: VideoSegment, output: Any, clock: _ClipClock, damaged: list[str]
+) -> None:
+    first_us, is_continued = None, clock.continues(segment)
+    for packet in _packets(video, segment, damaged):
+        source = video.streams.video[0]
+        if not output.streams:
+            stream = output.add_stream_from_template(source, opaque=True)
+            stream.time_base = CLOCK
+            if source.codec_context.codec.canonical_name == "hevc":
+                stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
+        shown_us = _microseconds(packet.pts, source.time_base)
+        decoded = packet.pts if packet.dts is None else packet.dts
+        if first_us is None:
+            first_us = shown_us
+            # In an open GOP, frames that follow the key frame are shown before it.
+            clock.begin(segment, min(first_us, segment.first_us) if is_continued else first_us)
+        elif shown_us < first_us and not is_continued:
+            continue  # in an open GOP, it depends on frames that the clip lacks
+        dts = clock.ticks(_microseconds(decoded, source.time_base), shown=False)
+        clock.last_tick = max(dts, clock.last_tick + 1)
+        copy = av.Packet(bytes(packet))  # the reader still needs the original's times
+        copy.stream, copy.time_base = output.streams[0], CLOCK
+        copy.dts, copy.pts = clock.last_tick, max(clock.ticks(shown_us), clock.last_tick)
+        copy.duration = max(1, round(segment.real_step_us * CLOCK.denominator / 1e6))
+        copy.is_keyframe = packet.is_keyframe
+        output.mux_one(copy)
+
+
+def _encode(
+    video: Any, segment: VideoSegment, encoder: ClipEncoder, clock: _ClipClock, damaged: list[str]
+) -> None:
+    begun = False
+    for frame in _frames(video, segment, damaged):
+        shown_us = _microseconds(frame.pts, video.streams.video[0].time_base)
+        if not segment.first_us <= shown_us <= segment.end_us - segment.step_us // 2:
+            continue
+        captured_us = segment.times.captured_us(shown_us)
+        if not begun:
+            begun = True
+            clock.begin(segment, shown_us)
+            encoder.begin(segment.size, captured_us, segment.times.captured_us(segment.end_us))
+        clock.last_tick = max(clock.ticks(shown_us), clock.last_tick + 1)
+        encoder.add(frame, clock.last_tick, captured_us)
+
+
+def _frames(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
+    if video is None:
+        return
+    context = video.streams.video[0].codec_context
+    context.thread_type, context.thread_count = "AUTO", 2
+    packets = list(_packets(video, segment, damaged))
+    is_open = any(packet.pts < packets[0].pts for packet in packets)
+    if is_open and _microseconds(packets[0].pts, packets[0].time_base) > segment.first_us:
+        packets[:0] = preceding_gop(segment.path)
+    for packet in (*packets, None):
+        try:
+            frames = context.decode(packet)
+        except av.error.FFmpegError:  # noqa: PERF203
+            damaged.append(str(segment.path))
+        else:
+            yield from (frame for frame in frames if frame.pts is not None)

@@ -1,0 +1,200 @@
+"""Prepares clips for the web UI's player and for downloads, and holds them for a while."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive
+from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
+from edgesdk.support.durations import format_size
+
+_WINDOW_NS = 45 * SECOND
+_COPIED_US = 10_000_000  # a copy ends with the first segment that reaches this length
+# The first transcoded clip is short and small, so that playback starts soon.
+_FIRST_TRANSCODED_US, _TRANSCODED_US = 1_500_000, 4_000_000
+_FIRST_SIDE, _SIDE = 960, 1280
+_EXPORT_NS, _EXPORT_BYTES, _EXPORT_SECONDS = HOUR_NS, 512 << 20, 240.0
+_HELD_CLIPS, _HELD_BYTES, _HELD_SECONDS = 32, 768 << 20, 600.0
+_WAIT_SECONDS = 15.0
+_USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"
+
+
+class _Held:
+    """Keeps the file at *path* open, and closes it once the last reader has dropped it."""
+
+    def __init__(self, camera: str, path: Path, sources: Sequence[Path]) -> None:
+        self._sources = sources
+        self.camera, self.size, self.used = camera, path.stat().st_size, time.monotonic()
+        self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self.descriptor)
+
+    def is_deleted(self) -> bool:
+        """Returns whether ``edgesdk forget`` or retention has deleted any of the clip's video."""
+        return not all(map(os.path.exists, self._sources))
+
+
+class ClipStore:
+    """Cuts clips from *archive* into temporary files. Thread-safe.
+
+    Only the first clip of a playback runs at normal priority.
+    Clips expire ten minutes after their last use, and with their recordings. Methods raise
+    UsageError and HistoryError.
+    """
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self._players, self._exports = threading.Semaphore(2), threading.Semaphore(1)
+        self._lock = threading.Lock()
+        self._held: dict[str, _Held] = {}
+        self._timer: threading.Timer | None = None
+
+    def playback(
+        self, camera: str, utc_ns: int, codecs: Sequence[str], *, seek: bool
+    ) -> dict[str, Any] | None:
+        """Returns a short clip without gaps, in one of *codecs* or in H.264; None at the end of the
+        recordings.
+
+        It begins at the first frame from *utc_ns* on or, with *seek*, at the nearest one.
+        ``next_ms`` is where the following clip begins.
+        """
+        if seek:
+            at = self._archive.nearest(camera, utc_ns)
+        else:
+            later = self._archive.indexes(camera, utc_ns, 1 << 62)
+            at = next((int(rows["utc_ns"].min()) for _, rows in later), None)
+        if at is None:
+            return None
+        found = find_segments(self._archive, camera, at, at + _WINDOW_NS)
+        segments = _first_stretch(found, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
+        if not self._players.acquire(timeout=_WAIT_SECONDS):
+            raise UsageError("the node is busy with other clips; try again")
+        try:
+            nice, side = (0, _FIRST_SIDE) if seek else (5, _SIDE)
+            clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
+        finally:
+            self._players.release()
+        # Just after the last frame, because the next may have arrived in the same burst.
+        last = segments[-1]
+        next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
+        return {**clip, "start_ms": at / 1e6, "next_ms": next_ms}
+
+    def export(
+        self, camera: str, start_ns: int, end_ns: int, overlay: Callable[[int, int], Any] | None
+    ) -> dict[str, Any]:
+        """Returns the clip of a period, as ``edgesdk export`` writes it."""
+        if not 0 < end_ns - start_ns <= _EXPORT_NS:
+            raise UsageError(f"a download must end after its start, within an hour; {_USE_COMMAND}")
+        segments = find_segments(self._archive, camera, start_ns, end_ns)
+        size = 0
+        for segment in segments:
+            with suppress(OSError):
+                size += segment.path.stat().st_size
+        if size > _EXPORT_BYTES:
+            raise UsageError(
+                f"that is {format_size(size)} of video, and downloads are limited to "
+                f"{format_size(_EXPORT_BYTES)}; {_USE_COMMAND}"
+            )
+        if not self._exports.acquire(blocking=False):
+            raise UsageError("the node is preparing another download; try again when it is done")
+        try:
+            return self._cut(camera, segments, 10, overlay=overlay)
+        finally:
+            self._exports.release()
+
+    def read(self, camera: str, clip: str, offset: int, length: int) -> dict[str, Any] | None:
+        """Returns the ``size`` of a *clip* of *camera* and a part of its ``data``; None once it has
+        expired."""
+        with self._lock:
+            held = self._held.get(clip)
+            if held is None or held.camera != camera:
+                return None
+            held.used = time.monotonic()
+        if held.is_deleted():
+            self._expire()
+            return None
+        return {"size": held.size, "data": os.pread(held.descriptor, length, offset)}
+
+    def _cut(
+        self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any
+    ) -> dict[str, Any]:
+        until = time.monotonic() + _EXPORT_SECONDS
+        sources = [segment.path for segment in segments if segment.path.exists()]
+        try:
+            with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as named:
+                path = Path(named.name)
+
+                def check(share: float) -> None:
+                    if not threading.main_thread().is_alive():  # the exit waits for this thread
+                        raise HistoryError("the node is stopping")
+                    if time.monotonic() > until or path.stat().st_size > _EXPORT_BYTES:
+                        raise UsageError(f"this clip is too long to encode; {_USE_COMMAND}")
+
+                with ThreadPoolExecutor(1, "clip", _lower_priority, (nice,)) as thread:
+                    facts = thread.submit(write_clip, segments, path, progress=check, **options)
+                clip = facts.result()
+                held = _Held(camera, path, sources)
+        except OSError as error:
+            folder = tempfile.gettempdir()
+            raise HistoryError(
+                f"the clip cannot be written to {folder}: {error.strerror}"
+            ) from None
+        name = secrets.token_hex(16)
+        with self._lock:
+            self._held[name] = held
+        self._expire()
+        return {"id": name, "size": held.size, **clip._asdict(), "damaged": len(clip.damaged)}
+
+    def _expire(self) -> None:
+        with self._lock:
+            newest = sorted(self._held.items(), key=lambda one: -one[1].used)[:_HELD_CLIPS]
+            self._held, size = {}, 0
+            for name, held in newest:
+                size += held.size
+                is_recent = time.monotonic() - held.used < _HELD_SECONDS
+                if size <= _HELD_BYTES and is_recent and not held.is_deleted():
+                    self._held[name] = held
+            if self._timer is not None:
+                self._timer.cancel()
+            if self._held:
+                self._timer = threading.Timer(_HELD_SECONDS / 10, self._expire)
+                self._timer.daemon = True
+                self._timer.start()
+
+
+def _lower_priority(nice: int) -> None:
+    """On Linux this affects only the calling thread, and the codec threads that it starts."""
+    with suppress(OSError):
+        os.nice(nice)
+
+
+def _first_stretch(
+    segments: Sequence[VideoSegment], codecs: Sequence[str], transcoded_us: int
+) -> list[VideoSegment]:
+    """Returns the leading *segments* that have one format and no gap, skipping unreadable ones."""
+    found: list[VideoSegment] = []
+    wanted, length_us = None, 0
+    for segment in segments:
+        its = stream_format(segment)
+        if found and (its != wanted or not found[-1].is_followed_by(segment)):
+            break
+        if its is None:
+            continue
+        wanted, is_copied = its, its[0] in codecs
+        frames = max(1, (transcoded_us - length_us) // segment.real_step_us)
+        end_us = min(segment.end_us, segment.first_us + frames * segment.step_us)
+        found.append(segment if is_copied else segment._replace(end_us=end_us))
+        length_us += round((segment.end_us - segment.first_us) * segment.times.rate)
+        if length_us >= (_COPIED_US if is_copied else transcoded_us):
+            break
+    return found or list(segments[:1])

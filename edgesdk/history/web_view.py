@@ -1,0 +1,190 @@
+"""Implements the web UI's history requests; see :class:`edgesdk.support.snapshot.PastView`.
+
+Every node with a web UI has one, so the modules that do the work are imported on first use.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from edgesdk.errors import EdgeError, UsageError
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.operations import HistoryOperations
+    from edgesdk.history.store.archive import Archive
+    from edgesdk.runtime import Node
+
+_VERB = "history.view"
+_TIMEOUTS = {"events": 6.0, "export": 300.0}
+_TIMEOUT_SECONDS = 30.0
+_NO_HISTORY = "this node stores no results; set path in a [history] table"
+
+
+class _PeerRequest(msgspec.Struct):
+    operation: str
+    body: dict[str, Any]
+
+
+class PastPage:
+    """Implements :class:`~edgesdk.support.snapshot.PastView` over the folder *root*, which is None
+    for a node without a history. Thread-safe.
+
+    *plan* returns what the node runs now. *node* supplies camera settings and peers.
+    """
+
+    def __init__(
+        self, root: Path | None, plan: Callable[[], ExecutionPlan | None], node: Node | None = None
+    ) -> None:
+        self._root, self._plan, self._node = root, plan, node
+        self._peers: Any = node and getattr(node.inference.member, "peer_requests", None)
+        self._lock = threading.Lock()
+        self._loaded: tuple[CameraAccess, HistoryOperations | None] | None = None
+
+    @property
+    def has_history(self) -> bool:
+        """Returns whether this node stores results."""
+        return self._root is not None
+
+    def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
+        """Runs *operation* on *node*, by default this one; ``events`` on all. ``csv`` returns
+        the chunks of a local query's result. Raises EdgeError."""
+        if operation == "events":
+            return self._events(body)
+        if operation == "csv":
+            return self._csv(body["sql"])
+        if node in ("", self._load()[0].node):
+            return self._run(operation, body, None)
+        if self._peers is None:
+            raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
+        from edgesdk.history.operations import checked_body
+
+        request = {"operation": operation, "body": checked_body(body)}
+        return self._peers.ask(node, _VERB, request, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
+
+    def answer_peer(self, caller: str, request: Any) -> Any:
+        """Runs the operation that the node *caller* has requested. Raises EdgeError."""
+        from edgesdk.history.operations import converted
+
+        asked = converted(request, _PeerRequest)
+        return self._run(asked.operation, asked.body, caller)
+
+    def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
+        """Returns each camera's recorded periods, and its detection counts per time step."""
+        found: Mapping[str, Any] = self.call(
+            "timeline", {"at": start_ns / 1e6, "until": end_ns / 1e6}
+        )
+        return found
+
+    def picture(self, camera: str, utc_ns: int) -> bytes | None:
+        """Returns the frame nearest to *utc_ns* as a JPEG."""
+        found: bytes | None = self.call("image", {"camera": camera, "at": utc_ns / 1e6})
+        return found
+
+    def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
+        """Returns the operators' outputs for the processed frame nearest to *utc_ns*."""
+        found: Mapping[str, Any] | None = self.call(
+            "moment", {"camera": camera, "at": utc_ns / 1e6}
+        )
+        return found
+
+    def judge(self, said: bytes) -> None:
+        """Stores an annotation, given as JSON of
+        :class:`~edgesdk.history.store.frame_annotations.Verdict`. Raises UsageError.
+        """
+        from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
+
+        try:
+            verdict = msgspec.json.decode(said, type=Verdict, strict=False)
+        except msgspec.MsgspecError as error:
+            raise UsageError(f"invalid annotation: {error}") from None
+        archive, at = self._archive(), verdict.utc_ns
+        there = verdict.camera in archive.cameras()
+        if not there or not len(archive.pictures(verdict.camera, at, at + 1)):
+            raise UsageError("no such frame is recorded")
+        try:
+            keep_verdict(archive.root, verdict)
+        except OSError as error:
+            raise UsageError(f"the annotation cannot be stored: {error.strerror}") from None
+
+    def export(self) -> bytes:
+        """Returns all annotations and their images as a ZIP archive in COCO format."""
+        from edgesdk.history.store.frame_annotations import export_coco, read_verdicts
+
+        archive = self._archive()
+        with tempfile.TemporaryFile() as made:
+            export_coco(archive.root, read_verdicts(archive.verdicts()), made)
+            made.seek(0)
+            return made.read()
+
+    def query(self, sql: str) -> Mapping[str, Any]:
+        """Returns ``columns`` and ``rows`` of one SELECT, and whether further rows were
+        ``truncated``; ``warnings`` names damaged files. Raises UsageError."""
+        from edgesdk.history.sql.query import MOST_ROWS, ask
+
+        result = ask(self._archive().root, sql)
+        return {**msgspec.structs.asdict(result), "truncated": len(result.rows) == MOST_ROWS}
+
+    def _csv(self, sql: str) -> Iterator[bytes]:
+        from edgesdk.history.sql.query_csv import table_csv
+
+        found = self.query(sql)
+        cut = f"Incomplete: only {len(found['rows'])} rows; use edgesdk query --csv for all of them"
+        notes = [cut] * found["truncated"] + [f"Incomplete: {one}" for one in found["warnings"]]
+        return table_csv(found["columns"], [*found["rows"], *([note] for note in notes)])
+
+    def _archive(self) -> Archive:
+        from edgesdk.history.store.archive import Archive
+
+        if self._root is None:
+            raise UsageError(_NO_HISTORY)
+        return Archive(self._root)
+
+    def _load(self) -> tuple[CameraAccess, HistoryOperations | None]:
+        from edgesdk.history.camera_access import CameraAccess
+        from edgesdk.history.operations import HistoryOperations
+
+        with self._lock:
+            if self._loaded is None:
+                access = CameraAccess(self._root or Path(), self._node)
+                has = self.has_history
+                operations = HistoryOperations(self._archive(), self._plan, access) if has else None
+                self._loaded = access, operations
+            return self._loaded
+
+    def _run(self, operation: str, body: Any, caller: str | None) -> Any:
+        operations = self._load()[1]
+        if operations is not None:
+            return operations.run(operation, body, caller)
+        timeline = {"step_ms": 1, "cameras": {}, "note": _NO_HISTORY, "complete": True}
+        return {"events": {}, "timeline": timeline}.get(operation)
+
+    def _events(self, body: Mapping[str, Any]) -> Any:
+        from edgesdk.history.cluster_events import merge_events
+        from edgesdk.history.events.index import EventQuery
+        from edgesdk.history.operations import NodeEvents, converted
+
+        query, own = converted(body, EventQuery), self._load()[0].node
+        request = {"operation": "events", "body": msgspec.to_builtins(query)}
+        answers: dict[str, Any] = {}
+        absent: dict[str, str] = {}
+        with ThreadPoolExecutor(1, "events") as thread:
+            local = thread.submit(self._run, "events", body, None)
+            if self._peers is not None:
+                answers, absent = self._peers.ask_all(_VERB, request, _TIMEOUTS["events"])
+        pages = {}
+        for node in (own, *answers):
+            try:
+                answer = local.result() if node == own else answers[node]
+                pages[node] = converted(answer, NodeEvents)
+            except EdgeError as error:  # noqa: PERF203
+                absent[node] = str(error)
+        return merge_events(pages, absent, query.limit, own)

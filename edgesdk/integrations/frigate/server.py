@@ -1,0 +1,433 @@
+"""A server for Frigate's ``zmq`` detector.
+
+A REQ socket sends a request and waits 200 ms by default. A late response causes a new handshake of
+up to 30 s, and a response of the wrong shape crashes Frigate. The server therefore responds in time
+and in the right shape. The protocol has no error responses, so a failure is sent as an empty
+result, and its cause is counted and logged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import logging
+import select
+import socket
+import struct
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+import msgspec
+
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.integrations.frigate.bindings import REGISTRY_SUFFIX, ModelBinding, ModelBindings
+from edgesdk.integrations.frigate.cards import InputForm, usual_scale
+from edgesdk.integrations.frigate.models import MAX_MODEL_BYTES, FrigateModels
+from edgesdk.integrations.frigate.protocol import (
+    EMPTY_RESPONSE,
+    RequestHeader,
+    form_of,
+    image_of,
+    read_header,
+    read_tensor,
+    scale_of,
+)
+from edgesdk.integrations.frigate.protocol import rows_of as rows_of
+from edgesdk.integrations.frigate.unix_socket import restrict_socket, socket_file
+
+if TYPE_CHECKING:
+    from edgesdk.integrations.detection import Answer, DetectionService
+
+
+log = logging.getLogger(__name__)
+
+ANSWER_S = 0.185
+"""Frigate's default ``request_timeout_ms``, minus the time to deliver a response."""
+# libzmq's constants as integers: pyzmq's enums take a tenth of a request's CPU time.
+_FD, _EVENTS, _POLLIN, _DONTWAIT, _SNDMORE = 14, 15, 1, 1, 2
+_TELL_NS = 60_000_000_000
+_UNKNOWN_MODEL_NS = 2_000_000_000  # doubled until it exceeds the client's request_timeout_ms
+_MAX_DOUBLINGS = 9
+_CARD_WAIT_S = 0.03  # enough to look up a card that exists, and short for the other clients
+_MONITOR_EVENT = struct.Struct("=HI")  # its type and a file descriptor
+
+
+@dataclass(slots=True)
+class _Client:
+    """One REQ socket, which has at most one outstanding request."""
+
+    binding: ModelBinding
+    descriptor: int
+    answered_ns: int = 0
+    waiting: int = 0  # the outstanding request's number; 0 for none
+    delays: int = 0  # responses that were delayed to force a handshake, in vain
+    scale: int = 0  # what its floats were divided by, 1 or 255; 0 until an image reveals it
+
+    @property
+    def name(self) -> str:
+        return self.binding.client
+
+
+class FrigateServer:
+    """Serves Frigate's requests from a dedicated thread.
+
+    endpoints: ZeroMQ addresses, such as ``tcp://127.0.0.1:5555`` or
+    ``ipc:///tmp/cache/zmq_detector``.
+    answer_s: seconds after a request at which an empty response is sent. It must be less than the
+    client's ``request_timeout_ms``.
+    record: the file that remembers the detectors across restarts; by default in the cache.
+    users: the ids of further users who may connect to an ``ipc://`` socket.
+    """
+
+    def __init__(
+        self,
+        service: DetectionService,
+        models: FrigateModels,
+        endpoints: Sequence[str],
+        *,
+        answer_s: float = ANSWER_S,
+        record: Path | None = None,
+        users: Sequence[int] = (),
+    ) -> None:
+        self._service, self._users = service, users
+        record = record or models.registry.cache / "frigate-detectors.json"
+        self._bindings = ModelBindings(service, models, record)
+        self._endpoints = list(endpoints)
+        self._answer_ns = round(answer_s * 1e9)
+        self._clients: dict[tuple[int, bytes], _Client] = {}
+        self._deadlines: list[tuple[int, int, tuple[int, bytes]]] = []
+        self._numbers = count(1)
+        self._finished: deque[Callable[[], object]] = deque()
+        self._told: dict[str, int] = {}
+        self._stopping = False
+        self._wake, self._woken = socket.socketpair()
+        self._wake.setblocking(False)
+        self._woken.setblocking(False)
+        self._lock = threading.Lock()  # guards the sockets and the clients
+        self._sockets: list[Any] = []
+        self._monitors: list[Any] = []
+        self._descriptors: set[int] = set()  # of the open connections
+        self._empty_ns: dict[int, int] = {}  # by socket: the last time its queue was empty
+        self._thread = threading.Thread(target=self._run, name="frigate", daemon=True)
+
+    def start(self) -> None:
+        """Starts listening. Raises UsageError if an endpoint is in use or invalid."""
+        import zmq
+
+        context: Any = zmq.Context.instance()
+        for endpoint in self._endpoints:
+            router = context.socket(zmq.ROUTER)
+            router.setsockopt(zmq.LINGER, 0)
+            router.setsockopt(zmq.ROUTER_MANDATORY, 1)  # sending to a disconnected client raises
+            router.setsockopt(zmq.MAXMSGSIZE, MAX_MODEL_BYTES)
+            router.setsockopt(zmq.RCVHWM, 64)
+            self._sockets.append(router)
+            events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
+            self._monitors.append(router.get_monitor_socket(events, f"inproc://{uuid4()}"))
+            try:
+                file = socket_file(endpoint)
+                router.bind(endpoint)
+                if file is not None:
+                    restrict_socket(file, self._users)
+            except (zmq.ZMQError, OSError) as error:
+                self._close_sockets()
+                raise UsageError(
+                    f"cannot listen for Frigate on {endpoint}: {error.strerror or error}; "
+                    "stop the program that uses it, or choose another address with --frigate"
+                ) from None
+        self._bindings.start()
+        self._thread.start()
+
+    def close(self) -> None:
+        self._stopping = True
+        self._bindings.close()
+        self._ring()
+        if self._thread.is_alive():
+            self._thread.join(2)
+
+    def _finish(self, work: Callable[[], object]) -> None:
+        """Runs *work* with the lock: at once if it is free, and otherwise on the server's thread.
+        Thread-safe."""
+        if not self._lock.acquire(blocking=False):
+            self._finished.append(work)
+            self._ring()
+            return
+        try:
+            if self._sockets:
+                work()
+            # Sending may have consumed the signal of a request that the server's thread waits for.
+            if any([router.get(_EVENTS) & _POLLIN for router in self._sockets]):  # noqa: C419
+                self._ring()
+        finally:
+            self._lock.release()
+
+    def _ring(self) -> None:
+        with contextlib.suppress(OSError):  # already awake, or closed
+            self._wake.send(b"\0")
+
+    def _close_sockets(self) -> None:
+        for router, monitor in zip(self._sockets, self._monitors, strict=True):
+            router.disable_monitor()  # an event without a receiver would block ZeroMQ's thread
+            monitor.close(linger=0)
+            router.close(linger=0)
+        self._sockets.clear()
+        self._monitors.clear()
+
+    def _run(self) -> None:
+        # Waiting on the sockets' descriptors, not in ZeroMQ, leaves the sockets to other threads.
+        poller, woken = select.poll(), self._woken.fileno()
+        monitors = {monitor.get(_FD) for monitor in self._monitors}
+        for descriptor in (woken, *monitors, *(router.get(_FD) for router in self._sockets)):
+            poller.register(descriptor, select.POLLIN)
+        self._empty_ns = dict.fromkeys(range(len(self._sockets)), time.monotonic_ns())
+        ready = monitors
+        while not self._stopping:
+            self._bindings.confirm_overdue()
+            with self._lock:
+                if ready & monitors:
+                    self._follow_connections()
+                while self._serve_sockets() and not self._stopping:
+                    pass
+                patience_ms = self._patience_ms()
+            ready = {descriptor for descriptor, _ in poller.poll(patience_ms)}
+            if woken in ready:
+                self._woken.recv(4096)
+            self._empty_ns = dict.fromkeys(self._empty_ns, time.monotonic_ns())
+        with self._lock:
+            self._close_sockets()
+
+    def _serve_sockets(self) -> bool:
+        """Sends what is due and reads one request per socket. Returns False if there was nothing
+        to do, and only then is it safe to wait on the descriptors."""
+        busy = False
+        for number, router in enumerate(self._sockets):
+            # Send due responses first: reading the next request is slow on a busy machine.
+            while self._finished:
+                self._finished.popleft()()
+                busy = True
+            busy |= self._send_overdue()
+            if router.get(_EVENTS) & _POLLIN:
+                self._receive(number, router)
+                busy = True
+            else:
+                self._empty_ns[number] = time.monotonic_ns()
+        return busy
+
+    def _patience_ms(self) -> int:
+        while self._deadlines and not self._is_open(*self._deadlines[0][1:]):
+            heapq.heappop(self._deadlines)  # it would only cause a needless wake-up
+        if not self._deadlines:
+            return 1000
+        return max(0, -(-(self._deadlines[0][0] - time.monotonic_ns()) // 1_000_000))
+
+    def _is_open(self, number: int, at: tuple[int, bytes]) -> bool:
+        return at in self._clients and self._clients[at].waiting == number
+
+    def _receive(self, number: int, router: Any) -> None:
+        import zmq
+
+        try:
+            frames = [router.recv(_DONTWAIT, copy=False)]
+            while frames[-1].more:
+                frames.append(router.recv(_DONTWAIT, copy=False))
+        except zmq.Again:
+            return
+        at = number, bytes(frames[0].buffer)
+        try:
+            if at not in self._clients:
+                self._admit(at, frames[-1].get(zmq.SRCFD))
+            self._take(at, self._clients[at], [frame.buffer for frame in frames[2:]])
+        except Exception:
+            # Even after a bug, this client needs a response and the others must be served.
+            log.exception("internal error while handling a request from Frigate")
+            self._reply(at, EMPTY_RESPONSE)
+
+    def _admit(self, at: tuple[int, bytes], descriptor: int) -> None:
+        self._follow_connections()  # the descriptor and the name may be those of a closed one
+        self._clients[at] = _Client(self._bindings.open(self._free_name(at)), descriptor)
+
+    def _free_name(self, at: tuple[int, bytes]) -> str:
+        taken = {client.name for other, client in self._clients.items() if other != at}
+        return next(name for n in count(1) if (name := f"frigate/{n}") not in taken)
+
+    def _follow_connections(self) -> None:
+        """Counts the open connections, and forgets the clients of closed ones."""
+        import zmq
+
+        for monitor in self._monitors:
+            while monitor.get(_EVENTS) & _POLLIN:
+                event, descriptor = _MONITOR_EVENT.unpack(monitor.recv_multipart()[0])
+                if event == zmq.EVENT_ACCEPTED:
+                    self._descriptors.add(descriptor)
+                else:
+                    self._descriptors.discard(descriptor)
+                    for at in [a for a, c in self._clients.items() if c.descriptor == descriptor]:
+                        self._forget(at)
+        self._bindings.connections = len(self._descriptors)
+
+    def _forget(self, at: tuple[int, bytes]) -> None:
+        if (client := self._clients.pop(at, None)) is not None:
+            self._bindings.release(client.binding)
+
+    def _take(self, at: tuple[int, bytes], client: _Client, frames: Sequence[memoryview]) -> None:
+        try:
+            header = read_header(frames)
+        except UsageError as error:
+            self._refuse(at, client, "malformed", str(error))
+            return
+        if not (header.model_request or header.model_data):
+            # The request may have been queued, and the client's timeout is already running.
+            came = max(self._empty_ns[at[0]], client.answered_ns)
+            self._detect(at, client, header, frames, came + self._answer_ns)
+            return
+        binding = client.binding
+        binding.name, client.scale = header.model_name, 0
+        if header.model_data:
+            # After a timeout, the detector's previous connection may have closed only just now.
+            binding.client = self._free_name(at)
+            data = bytes(frames[1]) if len(frames) > 1 else b""
+            self._bindings.upload(binding, data, partial(self._confirm, at, "model_saved"))
+        elif binding.name.endswith(REGISTRY_SUFFIX):
+            self._bindings.select(binding, partial(self._confirm, at, "model_available"))
+        else:
+            binding.detector, binding.asked_s = None, time.monotonic()
+            self._reply(at, _handshake_reply("model_available", False))
+
+    def _confirm(self, at: tuple[int, bytes], field: str, loaded: bool) -> None:
+        """Ends a handshake. Thread-safe."""
+        self._finish(partial(self._reply, at, _handshake_reply(field, loaded)))
+
+    def _refuse(self, at: tuple[int, bytes], client: _Client, reason: str, words: str) -> None:
+        self._service.refuse(client.name, reason)
+        self._tell(words, words)
+        self._reply(at, EMPTY_RESPONSE)
+
+    def _detect(
+        self,
+        at: tuple[int, bytes],
+        client: _Client,
+        header: RequestHeader,
+        frames: Sequence[memoryview],
+        deadline: int,
+    ) -> None:
+        binding = client.binding
+        if deadline <= time.monotonic_ns():
+            why = (
+                "Frigate received an empty response: this machine was too busy to read its request"
+            )
+            self._refuse(at, client, "busy", why)
+            return
+        try:
+            tensor = read_tensor(header, frames)
+        except UsageError as error:
+            self._refuse(at, client, "malformed", str(error))
+            return
+        if not client.scale and tensor.dtype.kind == "f":
+            client.scale = scale_of(tensor)
+        form = form_of(header, tensor, client.scale or _assumed_scale(binding, header))
+        if not binding.name and not self._bindings.resume(binding, form):
+            self._force_handshake(at, client)
+            return
+        if binding.refusal or binding.asked_s:
+            why = binding.refusal or f"Frigate has not uploaded {binding.name}; restart Frigate"
+            self._refuse(at, client, "failed" if binding.refusal else "no model", why)
+            return
+        try:
+            card = self._bindings.card(binding, form, _CARD_WAIT_S)
+        except EdgeError as error:
+            self._refuse(at, client, "failed", str(error))
+            return
+        if card is None:
+            why = f"Frigate received an empty response: {binding.name} is being loaded"
+            self._refuse(at, client, "loading", why)
+            return
+        self._service.detect(
+            card,
+            image_of(tensor, form, card),
+            client=client.name,
+            deadline_ns=deadline,
+            done=partial(self._done, at, self._expect(at, client, deadline), form),
+        )
+
+    def _expect(self, at: tuple[int, bytes], client: _Client, deadline: int) -> int:
+        """Schedules the empty response for a request, and returns the request's number."""
+        number = client.waiting = next(self._numbers)
+        heapq.heappush(self._deadlines, (deadline, number, at))
+        return number
+
+    def _force_handshake(self, at: tuple[int, bytes], client: _Client) -> None:
+        """Responds too late to a detector whose model is unknown. Only a timeout makes Frigate
+        repeat the handshake."""
+        self._service.refuse(client.name, "no model")
+        self._tell("no model", "the model of a Frigate detector is unknown; waiting for its upload")
+        self._expect(at, client, time.monotonic_ns() + (_UNKNOWN_MODEL_NS << client.delays))
+        client.delays = min(client.delays + 1, _MAX_DOUBLINGS)
+
+    def _done(self, at: tuple[int, bytes], number: int, form: InputForm, answer: Answer) -> None:
+        """Runs in one of the node's threads."""
+        if answer.detections is None:
+            self._tell(answer.reason, f"Frigate received an empty response: {answer.why}")
+        self._finish(partial(self._answer, at, number, rows_of(answer, form)))
+
+    def _answer(self, at: tuple[int, bytes], number: int, rows: bytes) -> bool:
+        """Responds to request *number*. Returns False if it was already answered."""
+        if not self._is_open(number, at):
+            return False
+        self._clients[at].waiting = 0
+        self._reply(at, rows)
+        return True
+
+    def _send_overdue(self) -> bool:
+        sent = False
+        while self._deadlines and self._deadlines[0][0] <= time.monotonic_ns():
+            _, number, at = heapq.heappop(self._deadlines)
+            is_bound = at in self._clients and self._clients[at].binding.detector is not None
+            if self._answer(at, number, EMPTY_RESPONSE):
+                sent = True
+                if is_bound:
+                    why = "Frigate received an empty response: no node finished in time"
+                    self._tell("late", why)
+        return sent
+
+    def _reply(self, at: tuple[int, bytes], body: bytes) -> None:
+        import zmq
+
+        if at in self._clients:
+            self._clients[at].answered_ns = time.monotonic_ns()
+        try:
+            router = self._sockets[at[0]]
+            router.send(at[1], _DONTWAIT | _SNDMORE)
+            router.send(b"", _DONTWAIT | _SNDMORE)
+            router.send(body, _DONTWAIT)
+        except zmq.ZMQError as error:
+            log.debug("a Frigate client has disconnected: %s", error)
+            self._forget(at)
+
+    def _tell(self, cause: str, words: str) -> None:
+        """Logs *words* once a minute for each *cause*."""
+        now = time.monotonic_ns()
+        if now - self._told.get(cause, -_TELL_NS) >= _TELL_NS:
+            if len(self._told) > 100:
+                self._told.clear()
+            self._told[cause] = now
+            log.warning("%s", words)
+
+
+def _handshake_reply(field: str, loaded: bool) -> bytes:
+    return msgspec.json.encode({field: loaded, "model_loaded": loaded})
+
+
+def _assumed_scale(binding: ModelBinding, header: RequestHeader) -> int:
+    """Returns the scale for a black image, such that it needs no other card."""
+    form = binding.expected
+    if form is not None and (form.model_type, form.dtype) == (header.model_type, "float32"):
+        return form.scale
+    return usual_scale(header.model_type)

@@ -1,0 +1,126 @@
+"""Decides which of several nodes with the same name owns a Home Assistant device.
+
+A device's id is ``edgesdk_NAME``. Every state message names its publisher, so a node notices when
+another one uses its id. The later of the two adds a random suffix, and both store their ids.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import secrets
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_document
+
+log = logging.getLogger(__name__)
+
+
+class StateSender(msgspec.Struct, frozen=True):
+    """The sender of a state message.
+
+    since: the Unix time at which its installation first used the id.
+    session: differs between processes, including those of a cloned installation.
+    """
+
+    since: float
+    session: str
+    cameras: list[str] = []
+
+
+class _State(msgspec.Struct):
+    publisher: StateSender | None = None  # earlier releases send none
+    outputs: dict[str, Any] = {}
+
+
+class _Claim(msgspec.Struct):
+    id: str
+    since: float
+
+
+class _ClaimsFile(msgspec.Struct):
+    schema: int = 1
+    devices: dict[str, _Claim] = {}  # by the id without a suffix
+
+
+class DeviceIdentity:
+    """The device id of the node *name*, stored in the folder *state* if given. Not thread-safe.
+
+    Raises UsageError if the stored file has a newer format.
+    """
+
+    def __init__(self, name: str, state: Path | None) -> None:
+        self._base = "edgesdk_" + re.sub(r"[^a-zA-Z0-9_-]", "_", name)
+        self._file = None if state is None else state / "home-assistant.json"
+        self._stored = _ClaimsFile()
+        if self._file is not None:
+            check_document(self._file, self._stored.schema)
+            with suppress(OSError, msgspec.DecodeError):
+                self._stored = msgspec.json.decode(self._file.read_bytes(), type=_ClaimsFile)
+        claim = self._stored.devices.get(self._base)
+        self.id = self._base if claim is None else claim.id
+        self._since = None if claim is None else claim.since
+        self.session = secrets.token_hex(6)
+
+    @property
+    def suffix(self) -> str:
+        return self.id.removeprefix(self._base).lstrip("_")
+
+    def claim(self) -> float:
+        """Stores the id as this installation's, and returns since when it is."""
+        if self._since is None:
+            self._since = round(time.time(), 3)
+            self._stored.devices[self._base] = _Claim(self.id, self._since)
+            try:
+                if self._file is not None:
+                    write_atomically(self._file, msgspec.json.encode(self._stored), durable=True)
+            except OSError as error:
+                log.warning("%s cannot be written: %s", self._file, error.strerror)
+        return self._since
+
+    def step_aside(self) -> None:
+        """Switches to an id that no other node has."""
+        self.id, self._since = f"{self._base}_{secrets.token_hex(3)}", None
+
+    def judge(
+        self, payload: bytes, cameras: Collection[str], *, retained: bool, publishing: bool
+    ) -> Literal["own", "stale", "keep", "yield"]:
+        """Decides what a message on the device's state topic means.
+
+        cameras: this node's.
+        retained: the broker stored it before this node connected.
+        publishing: this node has already published under the id.
+
+        Returns ``own`` for this process's message, and ``stale`` for one that a previous process of
+        this node may have left. Otherwise another node uses the id: this one is to ``keep`` it, or
+        to ``yield``.
+        """
+        try:
+            state = msgspec.json.decode(payload, type=_State)
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            return "own"  # not a node's message
+        other = state.publisher
+        if other is None:  # an earlier release, which cannot step aside
+            own = tuple(f"{camera} " for camera in cameras)
+            is_alike = not state.outputs or any(name.startswith(own) for name in state.outputs)
+            return "stale" if retained and (is_alike or self._since is not None) else "yield"
+        if other.session == self.session:
+            return "own"
+        if self._since is None:
+            # The same cameras suggest this node, after it lost its state folder.
+            is_alike = sorted(cameras) == other.cameras or not set(cameras).isdisjoint(
+                other.cameras
+            )
+            return "stale" if retained and is_alike else "yield"
+        if other.since != self._since:
+            return "yield" if other.since < self._since else "keep"
+        if retained:
+            return "stale"
+        return "keep" if publishing and self.session < other.session else "yield"  # a clone

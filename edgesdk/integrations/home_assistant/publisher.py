@@ -1,0 +1,352 @@
+"""Publishes the pool's status and the applications' counts to Home Assistant by MQTT discovery.
+
+One retained message describes the device and its entities, and one topic carries their values, so
+Home Assistant needs no configuration. If this process dies, the MQTT last will marks every entity
+as unavailable.
+
+https://www.home-assistant.io/integrations/mqtt/#device-discovery-payload
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from edgesdk import __version__
+from edgesdk.errors import SinkError
+from edgesdk.integrations.home_assistant.entities import (
+    StreamName,
+    availability_topic,
+    components,
+    home_assistant_state,
+    is_live,
+    state_topic,
+    stream_of,
+    stream_outputs,
+)
+from edgesdk.integrations.home_assistant.identity import DeviceIdentity, StateSender
+from edgesdk.runtime.node_spec import state_directory
+from edgesdk.sinks.mqtt_broker import MqttBroker
+from edgesdk.support.redaction import redact_url
+
+if TYPE_CHECKING:
+    from paho.mqtt.client import Client, MQTTMessage
+
+    from edgesdk.config import ServeConfig
+    from edgesdk.runtime import Node
+    from edgesdk.support.snapshot import NodeSnapshot
+
+__all__ = ["HomeAssistant", "home_assistant_state"]
+
+log = logging.getLogger(__name__)
+
+_POLL_S, _HEARTBEAT_S = 0.2, 10.0
+_RETAINED_S = 1.0  # for the broker's retained messages to arrive
+_RIVAL_S = _HEARTBEAT_S + 2.0  # for a running node with the same id to publish
+_STATUS = "homeassistant/status"
+_RATES = (
+    "load",
+    "detections",
+    "in_time",
+    "skipped",
+)  # change all the time: sent with the heartbeat
+
+
+class _Component(msgspec.Struct):
+    p: str
+    name: str | None = None
+
+
+class _Discovery(msgspec.Struct):
+    cmps: dict[str, _Component]
+
+
+@dataclass
+class _Session:
+    """What the broker holds for the device, as far as one connection has shown."""
+
+    began_s: float
+    is_publishing: bool = False
+    has_stale_state: bool = False
+    entities: dict[str, _Component] = field(default_factory=dict)
+    availability: dict[str, str] = field(default_factory=dict)
+    announced: dict[str, Any] | None = None
+    state: dict[str, Any] | None = None
+    state_s: float = 0.0
+
+
+class HomeAssistant:
+    """Publishes changes of *snapshot* to the broker at *url*, from a dedicated thread.
+
+    An unreachable broker is retried indefinitely. Raises UsageError for an invalid URL or CA file.
+
+    url: ``mqtt://[user:password@]host[:port]`` or ``mqtts://``.
+    node: the device's name.
+    snapshot: returns the node's current state.
+    authorities: the PEM file of a private CA.
+    state: the folder that stores the device's id.
+    streams: returns the configured streams. Default: all in the snapshot, which keeps removed ones.
+    is_ready: returns whether *streams* is complete. Until then, its entities would be removed.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        node: str,
+        snapshot: Callable[[], NodeSnapshot],
+        *,
+        authorities: str | Path | None = None,
+        state: Path | None = None,
+        streams: Callable[[], Collection[StreamName]] | None = None,
+        is_ready: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._broker = MqttBroker(url, authorities, user_of="MQTT broker", option="mqtt_ca")
+        self._target = redact_url(url)
+        self._node, self._snapshot, self._is_ready = node, snapshot, is_ready
+        self._streams = streams or (lambda: stream_outputs(snapshot()))
+        self._identity = DeviceIdentity(node, state)
+        self._outputs: dict[str, StreamName] = {}  # every output that has had a value, by name
+        self._session: _Session | None = None
+        self._inbox: deque[MQTTMessage | None] = deque(maxlen=4096)  # None: a new connection
+        self._problem = ""
+        self._has_responded = False
+        self._closing = threading.Event()
+        self._client: Client | None = None
+        self._thread = threading.Thread(target=self._run, name="home-assistant", daemon=True)
+
+    @classmethod
+    def of_node(cls, node: Node, config: ServeConfig) -> HomeAssistant:
+        """Creates the publisher that ``[serve]`` describes."""
+        assert config.mqtt is not None
+        return cls(
+            config.mqtt,
+            node.name,
+            node.snapshot,
+            authorities=config.mqtt_ca,
+            state=state_directory(node.config.node),
+            streams=lambda: node.spec.pairs,
+            is_ready=lambda: not node.restoring,
+        )
+
+    def start(self) -> None:
+        """Connects in the background. Raises SinkError if paho-mqtt is not installed."""
+        self._connect()
+        self._thread.start()
+
+    def problem(self) -> str:
+        """Returns why publishing currently fails, or an empty string if it works."""
+        client = self._client
+        if client is None or client.is_connected():
+            return ""
+        return f"the MQTT broker {self._target} {self._problem or 'does not answer'}"
+
+    def close(self) -> None:
+        """Publishes the offline state and disconnects. Idempotent."""
+        self._closing.set()
+        if self._thread.is_alive():
+            self._thread.join(1)
+        client, session = self._client, self._session
+        if client is not None and session is not None and session.is_publishing:
+            with suppress(RuntimeError):  # not connected
+                topic = availability_topic(self._identity.id)
+                client.publish(topic, "offline", qos=1, retain=True).wait_for_publish(0.5)
+        self._disconnect()
+
+    def _connect(self) -> None:
+        try:
+            from paho.mqtt.client import Client, MQTTv311
+            from paho.mqtt.enums import CallbackAPIVersion
+        except ImportError:
+            raise SinkError(
+                "Home Assistant needs the package paho-mqtt: pip install paho-mqtt"
+            ) from None
+        # Unique, because a broker disconnects the previous client with the same id.
+        name = f"{self._identity.id}-{self._identity.session}"
+        client = self._client = Client(
+            CallbackAPIVersion.VERSION2, client_id=name, protocol=MQTTv311
+        )
+        self._broker.configure(client)
+        client.will_set(availability_topic(self._identity.id), "offline", qos=1, retain=True)
+        client.reconnect_delay_set(1, 30)
+        client.on_connect = self._connected
+        client.on_connect_fail = self._failed
+        client.on_disconnect = self._disconnected
+        client.on_message = lambda _client, _data, message: self._inbox.append(message)
+        client.connect_async(self._broker.host, self._broker.port, keepalive=30)
+        client.loop_start()
+
+    def _disconnect(self) -> None:
+        client, self._client, self._session = self._client, None, None
+        if client is not None:
+            client.disconnect()
+            client.loop_stop()
+        self._inbox.clear()
+
+    def _connected(self, client: Client, _data: Any, _flags: Any, reason: Any, _more: Any) -> None:
+        self._has_responded = True
+        if reason.is_failure:
+            self._warn(f"refuses the connection: {reason}")
+            return
+        self._problem = ""
+        log.info("publishing to Home Assistant through %s", self._target)
+        self._inbox.append(None)
+        device = self._identity.id
+        for topic in (_STATUS, f"homeassistant/device/{device}/+", f"edgesdk/{device}/#"):
+            client.subscribe(topic, qos=1)
+
+    def _failed(self, _client: Client, _data: Any) -> None:
+        # paho passes no reason, but calls this while it handles the exception.
+        failure = self._broker.tls_failure(sys.exc_info()[1])
+        self._warn(f"is reachable, but {failure}" if failure else "does not answer")
+
+    def _disconnected(self, _client: Client, _data: Any, _flags: Any, reason: Any, _: Any) -> None:
+        had_responded, self._has_responded = self._has_responded, False
+        if not had_responded and self._client is not None:
+            closes = f"closes the connection; {self._broker.early_close_hint()}"
+            self._warn("does not answer" if reason == "Keep alive timeout" else closes)
+
+    def _warn(self, problem: str) -> None:
+        """Logs *problem* only when it changes, because the connection is retried every 30 s."""
+        if problem != self._problem:
+            self._problem = problem
+            log.warning(
+                "cannot publish to Home Assistant: the MQTT broker %s %s", self._target, problem
+            )
+
+    def _run(self) -> None:
+        while not self._closing.wait(_POLL_S):
+            if not self._is_ready():
+                continue
+            try:
+                while self._inbox:
+                    self._take(self._inbox.popleft())
+                client, session = self._client, self._session
+                if client and session and client.is_connected() and self._may_publish(session):
+                    self._publish(client, session)
+            except Exception:
+                log.exception("cannot publish the status to Home Assistant")
+                self._closing.wait(_HEARTBEAT_S)
+
+    def _take(self, message: MQTTMessage | None) -> None:
+        if message is None:
+            self._session = _Session(time.monotonic())
+            return
+        session, topic, payload = self._session, message.topic, message.payload
+        if session is None or not payload:
+            return
+        if topic == _STATUS:
+            if payload == b"online":  # after a restart, it may have lost the discovery message
+                session.announced = session.state = None
+        elif topic == state_topic(self._identity.id):
+            self._take_state(session, message)
+        elif topic.endswith("/config"):
+            with suppress(msgspec.DecodeError):
+                found = msgspec.json.decode(payload, type=_Discovery).cmps
+                # While publishing, this may be a rival's, whose entities must be removed again.
+                session.entities |= {key: one for key, one in found.items() if one.name}
+        elif topic.endswith("/available"):
+            # Also corrects the late last will of a previous connection.
+            is_device = topic == availability_topic(self._identity.id)
+            if is_device or topic not in session.availability:
+                session.availability[topic] = payload.decode(errors="replace")
+
+    def _take_state(self, session: _Session, message: MQTTMessage) -> None:
+        verdict = self._identity.judge(
+            bytes(message.payload),
+            self._cameras(),
+            retained=bool(message.retain),
+            publishing=session.is_publishing,
+        )
+        if verdict == "stale":
+            session.has_stale_state = True
+        elif verdict == "keep":  # the other node has overwritten this one's messages
+            session.announced = session.state = None
+        elif verdict == "yield":
+            self._disconnect()  # cleanly, so that the last will does not affect the other node
+            self._identity.step_aside()
+            log.warning(
+                "another node with the same name, %s, uses this MQTT broker, so this one is the "
+                "device %s in Home Assistant; set [node] name to choose a name",
+                self._node,
+                self._identity.id,
+            )
+            self._connect()
+
+    def _may_publish(self, session: _Session) -> bool:
+        """Returns whether the broker has had time to show that another node uses this id."""
+        is_online = session.availability.get(availability_topic(self._identity.id)) == "online"
+        wait_s = _RIVAL_S if session.has_stale_state and is_online else _RETAINED_S
+        return session.is_publishing or time.monotonic() - session.began_s >= wait_s
+
+    def _cameras(self) -> list[str]:
+        return sorted({camera for _, camera in self._streams()})
+
+    def _publish(self, client: Client, session: _Session) -> None:
+        session.is_publishing = True
+        device, now, streams = self._identity.id, self._snapshot(), set(self._streams())
+        state, numbers = home_assistant_state(now, streams), stream_outputs(now)
+        self._update_outputs(session, streams, numbers)
+        state["outputs"] = dict.fromkeys(self._outputs) | state["outputs"]
+        self._announce(client, session, components(device, state, self._outputs))
+        events = {key: value for key, value in state.items() if key not in _RATES}
+        if events != session.state or time.monotonic() - session.state_s >= _HEARTBEAT_S:
+            session.state, session.state_s = events, time.monotonic()
+            publisher = StateSender(self._identity.claim(), self._identity.session, self._cameras())
+            payload = json.dumps(state | {"publisher": msgspec.to_builtins(publisher)})
+            client.publish(state_topic(device), payload, qos=1, retain=True)
+        wanted = dict.fromkeys(session.availability, "")  # an empty message clears a topic
+        for stream in streams:
+            works = numbers.get(stream) and is_live(now, stream)
+            wanted[availability_topic(device, stream)] = "online" if works else "offline"
+        wanted[availability_topic(device)] = "online"
+        for topic, value in wanted.items():
+            if session.availability.get(topic) != value:
+                client.publish(topic, value, qos=1, retain=True)
+        session.availability = wanted
+
+    def _update_outputs(
+        self,
+        session: _Session,
+        streams: set[StreamName],
+        numbers: dict[StreamName, dict[str, float]],
+    ) -> None:
+        """Determines the output entities. Those of a configured stream that has no results yet,
+        such as a camera that was dead at the start, are taken over from the broker."""
+        self._outputs = {n: stream for n, stream in self._outputs.items() if stream in streams}
+        for stream in streams:
+            if numbers.get(stream):
+                self._outputs |= dict.fromkeys(numbers[stream], stream)
+        for entity in session.entities.values():
+            found = stream_of(entity.name or "", streams)
+            if entity.name and found is not None and not numbers.get(found):
+                self._outputs[entity.name] = found
+
+    def _announce(self, client: Client, session: _Session, current: dict[str, Any]) -> None:
+        if current == session.announced and session.entities.keys() <= current.keys():
+            return
+        device, suffix = self._identity.id, self._identity.suffix
+        name = f"edgesdk {self._node}" + (f" ({suffix})" if suffix else "")
+        # A component with only a platform removes the entity. A second message then omits it.
+        gone = {key: {"p": one.p} for key, one in session.entities.items() if key not in current}
+        for listed in [current | gone, current] if gone else [current]:
+            document = {
+                "dev": {"ids": [device], "name": name, "sw": __version__},
+                "o": {"name": "edgesdk", "sw": __version__},
+                "cmps": listed,
+                "stat_t": state_topic(device),
+            }
+            topic = f"homeassistant/device/{device}/config"
+            client.publish(topic, json.dumps(document), qos=1, retain=True)
+        session.announced = current
+        session.entities = {key: _Component(one["p"], one["name"]) for key, one in current.items()}

@@ -1,0 +1,96 @@
+"""Reads and writes the ``node.toml`` of a detector pool: a generated part, then the user's part."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import check_version
+from edgesdk.support.toml import TOMLDecodeError, loads, read_text
+from edgesdk.support.toml.structs import read_document
+
+_FORMAT = 1  # the schema version of the pool's node.toml
+_OURS = "# edgesdk serve and join overwrite this part."
+_OUR_LINE = "# written by edgesdk"
+MARKER = "# Add your own settings below this line; edgesdk keeps them."
+"""The line between the two parts. Existing files are split at it, so its wording is a format."""
+_MARKER_OF_9540F5F = "# What stands below this line is yours, and stays."
+
+
+def _parts(file: Path) -> tuple[str, str]:
+    """Returns the generated part and the user's part of *file*. Raises ConfigError."""
+    text = read_text(file, most_mib=1, expected="a configuration file") if file.exists() else ""
+    ours, _, theirs = text.replace(_MARKER_OF_9540F5F, MARKER).rpartition(MARKER)
+    return ours, theirs
+
+
+def user_tables(file: Path) -> dict[str, Any]:
+    """Returns the user's part of *file*, parsed. Raises ConfigError."""
+    ours, theirs = _parts(file)
+    # The empty lines keep the line numbers in errors correct.
+    return dict(read_document("\n" * ours.count("\n") + theirs, file=str(file)))
+
+
+def read_tables(file: Path) -> dict[str, dict[str, Any]]:
+    """Returns the merged tables of *file*; the user's part takes precedence. Raises ConfigError."""
+    found: dict[str, dict[str, Any]] = {}
+    for part in (read_document(_parts(file)[0], file=str(file)), user_tables(file)):
+        for name, keys in part.items():
+            if isinstance(keys, dict):
+                found[name] = found.get(name, {}) | keys
+    return found
+
+
+def check_schema(file: Path) -> None:
+    """Raises UsageError if a newer edgesdk wrote *file*."""
+    # Each part on its own: the user may repeat a generated table, which is invalid in one document.
+    for part in _parts(file):
+        with suppress(TOMLDecodeError):  # reported when the tables are read
+            if isinstance(found := loads(part).get("schema"), int):
+                check_version(file, found, _FORMAT)
+
+
+def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
+    """Replaces the generated settings of *file*, which ``edgesdk agent --config`` also accepts.
+
+    The user's settings and comments are preserved, and take precedence. TOML allows each table only
+    once, so generated keys are merged into the user's tables, with a marker. Raises ConfigError.
+    """
+    import tomlkit
+
+    user_tables(file)  # reports syntax errors with their lines
+    theirs: Any = tomlkit.parse(_parts(file)[1].strip("\n") + "\n")
+    for table in (one for one in theirs.values() if isinstance(one, tomlkit.items.Table)):
+        for marked, item in list(table.value.body):
+            if marked is not None and item.trivia.comment == _OUR_LINE:
+                del table[marked]
+    theirs = tomlkit.parse(tomlkit.dumps(theirs))  # drops the placeholders of deleted keys
+    ours = tomlkit.parse(f"{_OURS}\n")
+    ours["schema"] = _FORMAT
+    for name, entries in tables.items():
+        if name not in theirs:
+            ours[name] = entries
+        elif isinstance(theirs[name], tomlkit.items.Table):
+            _add_marked(theirs[name], entries)
+    text = f"{tomlkit.dumps(ours)}\n{MARKER}\n{tomlkit.dumps(theirs)}"
+    if file.exists() and file.read_bytes() == text.encode() and not file.stat().st_mode & 0o077:
+        return  # a full disk must not prevent a restart
+    # Only its owner may read it: it may hold the broker's password.
+    write_atomically(file.resolve(), text.encode(), mode=0o600)
+
+
+def _add_marked(table: Any, entries: Mapping[str, Any]) -> None:
+    """Adds the *entries* that the user's *table* lacks, above the comments at its end, which
+    usually describe the next table."""
+    import tomlkit
+
+    body, trailing = table.value.body, []
+    while body and body[-1][0] is None:
+        trailing.append(body.pop())
+    for key, value in entries.items():
+        if key not in table:
+            table[key] = tomlkit.item(value).comment(_OUR_LINE)
+    body += reversed(trailing)

@@ -1,0 +1,50 @@
+"""Formats the settings for NVRs that ``edgesdk serve`` prints."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from edgesdk.integrations.frigate.settings import FrigateSettings, default_settings
+from edgesdk.integrations.pool.setup import CONTAINER_SOCKET, FRIGATE_ENDPOINT
+
+_EVERYBODY = ("0.0.0.0", "*")  # noqa: S104
+
+
+def frigate_instructions(
+    endpoints: Sequence[str], settings: FrigateSettings | None, answer_limit_ms: int | None
+) -> str:
+    """Returns the text for Frigate's administrator. settings: None if its file was not read."""
+    if not endpoints:
+        return ""
+    where = "Frigate, in its config.yml:"
+    if endpoints[0] == FRIGATE_ENDPOINT and endpoints[-1].endswith(CONTAINER_SOCKET):
+        # A container runtime is present, so Frigate probably runs in a container.
+        folder = endpoints[-1].removeprefix("ipc://").removesuffix("/zmq_detector")
+        where = f"Frigate: add the volume {folder}:/socket to its container, and in its config.yml:"
+        endpoints = [f"ipc://{CONTAINER_SOCKET}"]
+    shown = (settings or default_settings()).with_answer_limit(answer_limit_ms)
+    sections = shown.to_yaml([_reachable(endpoint) for endpoint in endpoints])
+    if settings is None:
+        sections += "\n# To keep your own model or a Coral: edgesdk serve --frigate-config FILE"
+    else:
+        replaced = "models:" if shown.lists_models else "detectors: and model:"
+        sections = f"# Replaces {replaced}\n{sections}"
+    return "\n\n".join([where, sections, *(f"Note: {note}" for note in shown.notes)])
+
+
+def http_instructions(listen: str) -> str:
+    """Returns the line for clients of the HTTP API at *listen*."""
+    host, _, port = _reachable(listen).rpartition(":")
+    everybody = "" if listen == f"{host}:{port}" else " (open to everybody on the network)"
+    return f"Blue Iris, Agent DVR and others: CodeProject.AI at {host}, port {port}{everybody}"
+
+
+def _reachable(address: str) -> str:
+    """Replaces a wildcard host, to which no client can connect, by this machine's address."""
+    scheme, slashes, rest = address.rpartition("//")
+    host, _, port = rest.rpartition(":")
+    if host not in _EVERYBODY:
+        return address
+    from edgesdk.cluster.discovery import address_for_others
+
+    return f"{scheme}{slashes}{address_for_others()}:{port}"

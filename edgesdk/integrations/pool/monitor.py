@@ -1,0 +1,208 @@
+"""Monitors the detector pool: node status, throughput and empty responses."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from edgesdk.integrations.pool.devices import too_slow, with_device_status
+from edgesdk.support.snapshot import BoxView, PoolView
+
+if TYPE_CHECKING:
+    from edgesdk.integrations.detection import DetectionService
+    from edgesdk.runtime import Node
+
+
+log = logging.getLogger(__name__)
+
+AskBoxes = Callable[[Sequence[str]], Sequence[BoxView]]
+_PERIOD_S = 1.0
+_RECENT = 10  # periods over which rates are averaged
+_MINUTE = 60
+_SHORT = 0.8  # losing requests above this fraction of capacity means too few nodes
+
+
+class _Moment(NamedTuple):
+    """Cumulative counters at one point in time."""
+
+    at_s: float
+    answered: Mapping[str, int]
+    nothing: Mapping[str, int]
+    detections: Mapping[str, int]
+
+
+class PoolMonitor:
+    """Polls *node* and its peers every second from a dedicated thread.
+
+    service: provides the client counters.
+    boxes: asks the peers to load the models with the given digests and returns their status. It may
+    block for a second. None if there is no cluster.
+    """
+
+    def __init__(self, node: Node, service: DetectionService, boxes: AskBoxes | None) -> None:
+        self._node, self._service, self._boxes = node, service, boxes
+        self.unheard: Callable[[], str] = str
+        """Returns why publishing to Home Assistant fails."""
+        self.is_removed: Callable[[str], bool] = lambda name: False
+        """Returns whether a node was removed from the cluster, so that it is no longer listed."""
+        self._moments: deque[_Moment] = deque(maxlen=_MINUTE + 1)
+        self._known: dict[str, BoxView] = {}
+        self._view = PoolView()
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="pool", daemon=True)
+
+    def start(self) -> None:
+        """Starts polling. :meth:`view` is complete when this returns."""
+        self.look()
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stops polling without waiting. Idempotent."""
+        self._stop.set()
+
+    def view(self) -> PoolView:
+        """Returns the latest status. Thread-safe; never blocks."""
+        return self._view
+
+    def _run(self) -> None:
+        while not self._stop.wait(_PERIOD_S):
+            self.look()
+
+    def look(self) -> None:
+        if self._boxes is not None:
+            self._remember(self._boxes(self._service.models()))
+        self._service.peers = [box for box in self._known.values() if not box.away]
+        self._service.retry()
+        clients = sorted(self._service.clients(), key=lambda client: client.name)
+        boxes = [self._node.inference.box(), *self._known.values()]
+        now = _Moment(
+            time.monotonic(),
+            {client.name: client.answered for client in clients},
+            {client.name: sum(client.nothing.values()) for client in clients},
+            {box.name: box.detections for box in boxes},
+        )
+        self._moments.append(now)
+        minute, recent = self._moments[0], self._moments[max(-len(self._moments), -_RECENT - 1)]
+        seconds = max(0.1, now.at_s - recent.at_s)
+        latest = _grown(now.answered, recent.answered)
+        done = _grown(now.detections, recent.detections)
+        unanswered = _grown(now.nothing, recent.nothing)
+        answered, lost = latest.total(), unanswered.total()
+        in_time = _grown(now.answered, minute.answered).total()
+        asked = in_time + _grown(now.nothing, minute.nothing).total()
+        models = Counter[str]()
+        for client in clients:
+            models[client.model] += latest[client.name] + unanswered[client.name] + 1
+        model = max(filter(None, models), key=models.__getitem__, default="")
+        limit_ms = self._service.answer_limit_ns / 1e6
+        limits = {card.name: limit_ms for card in self._service.required}
+        wanted = {name: limits.get(name, 0.0) for name in (model, *limits) if name}
+        boxes = [with_device_status(box, wanted) for box in boxes]
+        possible = sum(_possible(box, model) for box in boxes)
+        # Losses from a loading model or a node that just left do not indicate low capacity.
+        short = lost > 0 and (answered + lost) / seconds > _SHORT * possible
+        before, self._view = (
+            self._view,
+            PoolView(
+                boxes=tuple(replace(b, per_second=round(done[b.name] / seconds, 1)) for b in boxes),
+                clients=tuple(
+                    replace(c, per_second=round(latest[c.name] / seconds, 1)) for c in clients
+                ),
+                model=model,
+                per_second=round(answered / seconds, 1),
+                possible=round(possible, 1),
+                in_time=in_time / asked if asked else None,
+                lost_per_second=round(lost / seconds, 1),
+                nothing=sum((Counter(client.nothing) for client in clients), self._service.gone),
+                one_more=_one_more(boxes, model) if short else {},
+                blind=self._blind(boxes, wanted, silent=() if answered else +unanswered),
+                unheard=self.unheard(),
+                missing=self._service.missing,
+            ),
+        )
+        _log_changes(before, self._view)
+
+    def _remember(self, found: Sequence[BoxView]) -> None:
+        """Updates the peers. Nodes that have left stay listed with their last figures."""
+        present = {box.name: box for box in found}
+        for name, before in self._known.items():
+            box = present.get(name)
+            if box is None or box.away:
+                why = "it has left" if box is None else box.away
+                present[name] = replace(before, away=why, load=0.0, loading=())
+        self._known = {n: b for n, b in present.items() if not (b.away and self.is_removed(n))}
+
+    def _blind(
+        self, boxes: Sequence[BoxView], wanted: Mapping[str, float], *, silent: Collection[str]
+    ) -> str:
+        """Returns why detection with one of the *wanted* models is unavailable, or an empty string.
+
+        wanted: the answer limit in milliseconds, or 0, by model.
+        silent: the clients of the recent requests, if none of them was answered.
+        """
+        if self._service.given_up:
+            return self._service.given_up
+        for model, limit_ms in wanted.items():
+            if any(_possible(box, model) for box in boxes):
+                if why := self._service.run_error(model) or too_slow(boxes, model, limit_ms):
+                    return why
+            elif problems := self._service.problems(model):
+                return problems[0]
+            elif any(model in box.loading for box in boxes):
+                return f"the model {model} is being loaded"
+            else:
+                return f"no node runs the model {model}; edgesdk top shows each device's status"
+        needs_default = not wanted and not all(name.startswith("frigate/") for name in silent)
+        why = self._service.no_default if needs_default else ""
+        return (why or "none of the last requests was answered") if silent else ""
+
+
+def _log_changes(before: PoolView, now: PoolView) -> None:
+    if before.boxes:
+        were, are = ({b.name for b in view.boxes if not b.away} for view in (before, now))
+        together = "1 node online" if len(are) == 1 else f"{len(are)} nodes online"
+        for name in sorted(are - were):
+            log.info("%s has joined: %s", name, together)
+        for name in sorted(were - are):
+            log.warning("%s is offline: %s", name, together)
+    known = {client.name for client in before.clients}
+    for client in now.clients:
+        if client.name not in known:
+            log.info("new client: %s", client.name)
+    problems = {(b.name, d.name, d.problem) for b in before.boxes for d in b.device_status}
+    for box in now.boxes:
+        for device in box.device_status:
+            if device.problem and (box.name, device.name, device.problem) not in problems:
+                log.warning("%s, %s: %s", box.name, device.name, device.problem)
+    if now.blind != before.blind:
+        if now.blind:
+            log.warning("detection is unavailable: %s", now.blind)
+        else:
+            log.info("detection is available")
+
+
+def _possible(box: BoxView, model: str) -> float:
+    return 0.0 if box.away else box.possible.get(model, 0.0)
+
+
+def _one_more(boxes: Sequence[BoxView], model: str) -> dict[str, float]:
+    """Returns the best detections per second among the known nodes, by device combination."""
+    found: dict[str, float] = {}
+    for box in boxes:
+        kind = " + ".join(box.devices)
+        if rate := box.possible.get(model, 0.0):
+            found[kind] = max(found.get(kind, 0.0), round(rate, 1))
+    return found
+
+
+def _grown(now: Mapping[str, int], before: Mapping[str, int]) -> Counter[str]:
+    """Returns the increase of each counter. A counter that was reset counts from zero."""
+    return Counter(
+        {k: n - before.get(k, 0) if n >= before.get(k, 0) else n for k, n in now.items()}
+    )

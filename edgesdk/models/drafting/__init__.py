@@ -1,0 +1,1 @@
+"""Drafts a model card for a bare model file."""

@@ -1,0 +1,480 @@
+"""Drafts a card for a bare model file, from the runtime's description and the
+exporter's metadata.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import tomlkit
+
+from edgesdk.errors import BackendUnavailable, CardError, EdgeError, ModelInvalid
+from edgesdk.inference import (
+    Backend,
+    IOSpec,
+    ModelFile,
+    Session,
+    Tensors,
+    TensorSpec,
+    discover,
+    open_session,
+)
+from edgesdk.inference.backend import first_device
+from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
+from edgesdk.models.input_range import (
+    CAFFE,
+    IMAGENET,
+    UNIT,
+    Normalisation,
+    convention_of,
+    input_range,
+)
+from edgesdk.models.labels import parse_labels
+from edgesdk.models.metadata import ExportedFacts, facts_of, metadata_beside
+from edgesdk.models.postprocess.outputs import real_values
+from edgesdk.models.signature import input_quantisation
+
+_COCO = Path(__file__).parent / "catalogue" / "coco.txt"  # "id name" on each line
+_EDGE_TPU = "_edgetpu.tflite"  # what edgetpu_compiler makes of ".tflite"
+_PRECISIONS = {"fp32+int8": "int8"}
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """Holds a drafted card's text. *lacking* lists the keys that the user must still fill in, and
+    *doubtful* the assumed values that work as written.
+    """
+
+    text: str
+    lacking: tuple[str, ...]
+    doubtful: tuple[str, ...] = ()
+
+
+def write_draft(model: Path) -> tuple[Path, Draft]:
+    """Writes the draft beside the model, as ``STEM.card.toml``.
+
+    An Edge TPU file and its CPU counterpart share one card. Raises CardError if the card exists or
+    the directory is not writable.
+    """
+    twin = model.with_name(model.name.replace(_EDGE_TPU, ".tflite"))
+    model = twin if twin.exists() else model
+    target = model.with_name(f"{model.stem}.card.toml")
+    if target.exists():
+        raise CardError(f"{model} has a card already; run: edgesdk models add {target}")
+    draft = draft_card(model)
+    try:
+        with target.open("x", encoding="utf-8") as f:
+            f.write(draft.text)
+    except OSError as e:
+        raise CardError(
+            f"{target} cannot be written ({e.strerror}); write the card manually"
+        ) from e
+    return target, draft
+
+
+def draft_card(path: Path) -> Draft:
+    """Loads the model at *path* and drafts a card for it.
+
+    Raises ModelInvalid if the file is damaged or no installed backend reads its format, and
+    BackendUnavailable if the backend that does is not working.
+    """
+    file = ModelFile.of(path)
+    session, backends = open_model_file(file)
+    try:
+        return _Drafting(file, backends, session).draft()
+    finally:
+        session.unload()
+
+
+def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
+    """The model in the first backend that loads it, and the names of all that read such files."""
+    with file.path.open("rb") as f:
+        if f.read(8) == b"version ":
+            raise ModelInvalid(f"{file.path} is a Git LFS pointer; run: git lfs pull")
+    able: list[Backend] = []
+    away, unfit = [], []
+    for entry in discover():
+        probe = entry.probe()
+        if entry.backend is None or not probe.available:
+            away.append(f"{entry.name} ({probe.detail})")
+        elif getattr(entry.backend, "runs_variants_of", ()):
+            continue  # it runs what another backend reads
+        elif support := entry.backend.supports(file, device := first_device(entry.backend)):
+            able.append(entry.backend)
+        elif device and file.path.suffix.lower() in getattr(entry.backend, "suffixes", ()):
+            unfit.append(support.reason)
+    if unfit and not able:
+        raise ModelInvalid("; ".join(unfit))
+    if not able:
+        name = file.path.name
+        text = (
+            f"{file.path}: neither a card (.toml, .json) nor a model that an installed backend "
+            "can read"
+        )
+        if file.path.suffix.lower() in (".hef", ".rknn"):
+            text += f"; not available: {', '.join(away)}"
+        else:
+            text += " (.onnx, .xml, .tflite, .pb); most frameworks can export ONNX"
+        if file.path.suffix.lower() in (".onnx", ".tflite", ".xml", ".pb"):
+            raise BackendUnavailable(
+                f"no installed backend reads {name}; see: edgesdk doctor", reason="package"
+            )
+        raise ModelInvalid(text)
+    errors: list[EdgeError] = []
+    for backend in able:
+        try:
+            session = open_session(backend, file)
+        except EdgeError as error:
+            errors.append(error)
+            continue
+        names = [b.name for b in able[len(errors) :] if not b.caps.exclusive_device]
+        own = backend.caps.exclusive_device  # compiled for its accelerator
+        if own or any(tensor.role for tensor in session.describe().outputs):
+            names = [backend.name]  # an operator of TFLite's own, which others do not translate
+        return session, names
+    if file.path.name.endswith(_EDGE_TPU) and "coral" not in [b.name for b in able]:
+        raise BackendUnavailable(
+            f"{file.path.name} is compiled for an Edge TPU, and none is available; see: edgesdk "
+            "doctor",
+            reason="library",
+        )
+    raise errors[0]
+
+
+class _Drafting:
+    """Builds one draft from the model's metadata, and from a test run on noise where that is not
+    enough.
+    """
+
+    def __init__(self, file: ModelFile, backends: list[str], session: Session) -> None:
+        self._file = file
+        self._backends = backends
+        self._spec: IOSpec = session.describe()
+        self._facts: ExportedFacts = facts_of({**metadata_beside(file.path), **self._spec.metadata})
+        self._lacking: list[str] = []
+        self._doubtful: list[str] = []
+        self._image, self._layout = _image_of(self._spec.inputs)
+        self._shape: list[int] = []
+        self._decoding = self._recognised(session)
+
+    def draft(self) -> Draft:
+        path, facts, decoding = self._file.path, self._facts, self._decoding
+        if decoding.doubt:
+            self._doubtful.append(decoding.doubt)
+        # Hugging Face calls each file "model", in a folder with the model's name
+        folder = path.parent.parent if path.parent.name == "onnx" else path.parent
+        stem = folder.resolve().name if path.stem == "model" else path.stem
+        name = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("-._") or "model"
+        precision = _PRECISIONS.get(self._spec.precision, self._spec.precision)
+        lines = [
+            f"# Drafted from {path.name}. Check it, then run: edgesdk models verify {name}",
+            "schema = 1",
+            f"name = {_toml(name)}",
+            f"task = {_toml(decoding.task)}",
+            *self._labels(decoding),
+        ]
+        if facts.quality is not None:
+            lines.append(f"quality = {facts.quality}  # published for models of this size")
+        lines += [
+            "",
+            "[[variants]]",
+            f"file = {_toml(path.name)}",
+            f"backend = {_toml(self._backends)}",
+            *([f"precision = {_toml(precision)}"] if precision in _KNOWN_PRECISIONS else []),
+            f"sha256 = {_toml(self._file.sha256)}",
+            "",
+            *self._edge_tpu(),
+            *self._inputs(decoding),
+        ]
+        if decoding.outputs:
+            lines.append("[outputs]")
+            lines += [f"{_key(role)} = {_toml(name)}" for role, name in decoding.outputs.items()]
+            lines.append("")
+        if decoding.kind:
+            lines += ["[decode]", f"kind = {_toml(decoding.kind)}"]
+            lines += [f"{key} = {_toml(value)}" for key, value in decoding.options.items()]
+            if facts.score is not None and decoding.task == "detect":
+                lines.append(f"score = {facts.score:.4g}")
+            if facts.iou is not None and decoding.kind.startswith("yolo-v"):
+                lines.append(f"iou = {facts.iou:.4g}")
+        return Draft("\n".join(lines).rstrip() + "\n", tuple(self._lacking), tuple(self._doubtful))
+
+    def _edge_tpu(self) -> list[str]:
+        """The variant that edgetpu_compiler made of the file, where it lies beside it."""
+        twin = self._file.path.with_name(f"{self._file.path.stem}{_EDGE_TPU}")
+        if self._file.path.suffix != ".tflite" or not twin.exists():
+            return []
+        return ["[[variants]]", f"file = {_toml(twin.name)}", 'backend = "coral"', ""]
+
+    def _recognised(self, session: Session) -> OutputFormat:
+        """Infers the decoder from the model's outputs for noise, or from zeros if it cannot run.
+
+        A file with dynamic height and width gets the exporter's size, or a common default.
+        """
+        roles = {t.role: t.name for t in self._spec.outputs if t.role}
+        shape = [n or 0 for n in self._image.shape] if self._image else []
+        at = (-3, -2) if self._layout == "NHWC" else (-2, -1)
+        is_open = bool(shape) and min(shape[i] for i in at) < 1
+        usual = [(side, side) for side in ([] if self._facts.yolo else [224]) + [640]]
+        for size in ([self._facts.size] if self._facts.size else usual) if is_open else [(0, 0)]:
+            self._shape = [n or (3 if len(shape) + i - 4 else 1) for i, n in enumerate(shape)]
+            for i, side in zip(at if is_open else (), size, strict=False):
+                self._shape[i] = shape[i] or side
+            outputs = self._tried(session)
+            arrays = outputs or {
+                t.name: np.zeros([n or 0 for n in t.shape], t.dtype) for t in self._spec.outputs
+            }
+            if len(self._shape) == 4 and self._shape[0] > 1:  # one image of a batch is enough
+                arrays = {n: a[:1] for n, a in arrays.items()}
+            batched = len(self._shape) != 3
+            found = OutputFormatDetector(
+                arrays,
+                self._facts,
+                self._size(),
+                tried=bool(outputs),
+                batched=batched,
+                name=self._file.path.stem,
+            ).detect()
+            if roles:
+                found = OutputFormat("detect", "tflite-postprocess", roles)
+            elif outputs and found.task in ("classify", "embed"):
+                break
+        if is_open and not self._facts.size and not self._facts.yolo:
+            width, height = self._size()
+            self._doubtful.append(
+                f"inputs.shape (the file accepts any size; {width} x {height} is assumed)"
+            )
+        return found
+
+    def _size(self) -> tuple[int, int]:
+        """Width and height of the image input."""
+        at = (-2, -3) if self._layout == "NHWC" else (-1, -2)
+        return (self._shape[at[0]], self._shape[at[1]]) if self._shape else (0, 0)
+
+    def _tried(self, session: Session) -> Tensors:
+        """Returns the model's outputs for noise; empty if it cannot run."""
+        if self._image is None:
+            return {}
+        noise = np.random.default_rng(5).random(self._shape, np.float32)
+        dtype = np.dtype(self._image.dtype)
+        feeds: Tensors = {
+            self._image.name: (noise * 255 if dtype.kind in "iu" else noise).astype(dtype)
+        }
+        for spec in self._spec.inputs:
+            if spec is not self._image:
+                constant = self._constant(spec)
+                if constant is None:
+                    return {}
+                shape = self._constant_shape(spec)
+                feeds[spec.name] = np.resize(np.array(constant, spec.dtype), shape)
+        try:
+            found = session.infer(feeds)
+        except EdgeError:
+            return {}
+        codes = {t.name: t.quantisation for t in self._spec.outputs}
+        return {name: real_values(array, codes.get(name)) for name, array in found.items()}
+
+    def _constant_shape(self, spec: TensorSpec) -> list[int]:
+        """An input's shape beside the image, whose height and width it has where it is as large."""
+        sides = [1, *reversed(self._size())] if len(spec.shape) == 3 else [1] * len(spec.shape)
+        return [n or side for n, side in zip(spec.shape, sides, strict=True)]
+
+    def _constant(self, spec: TensorSpec) -> list[int] | None:
+        """Returns the value of an auxiliary input: the image's size or scale."""
+        width, height = self._size()
+        name, count = spec.name.lower(), math.prod(n or 1 for n in spec.shape)
+        if "mask" in name:  # DETR's mask: the whole image is valid
+            return [1]
+        if count == 2 and "scale" in name:
+            return [1, 1]
+        if count == 2 and "orig" in name:  # RT-DETR and D-FINE
+            return [width, height]
+        if count == 2 and ("size" in name or "shape" in name):
+            return [height, width]
+        return [height, width, 1] if count == 3 and "info" in name else None
+
+    @staticmethod
+    def _resize(decoding: OutputFormat, *, yolo: bool) -> str:
+        paddle = str(decoding.options.get("columns")).startswith("class")
+        if not yolo or paddle:
+            return "stretch"
+        return "crop" if decoding.task == "classify" else "letterbox"
+
+    def _labels(self, decoding: OutputFormat) -> list[str]:
+        labels = self._facts.labels
+        if not labels and decoding.classes in (80, 91):  # 91: with the ids that COCO left out
+            labels = parse_labels(_COCO.read_text())
+            if decoding.classes == 80:
+                labels = dict(enumerate(labels.values()))
+            text = f"labels (the file has none; {decoding.classes} classes are usually COCO's)"
+            self._doubtful.append(text)
+        if (labels and len(decoding.outputs) == 1) or (decoding.task == "detect" and labels):
+            if list(labels) == list(range(len(labels))):
+                return [f"labels = {_toml(list(labels.values()))}"]
+            return [f"labels = {{ {', '.join(f'{i} = {_toml(n)}' for i, n in labels.items())} }}"]
+        if decoding.task in ("detect", "classify"):
+            text = "labels (the file has none; without them classes are named by number)"
+            self._doubtful.append(text)
+        return []
+
+    def _inputs(self, decoding: OutputFormat) -> list[str]:
+        tensors, facts, image = self._spec.inputs, self._facts, self._image
+        if image is None:
+            told = ", ".join(f"{t.name!r} {list(t.shape)}" for t in tensors) or "nothing"
+            self._lacking.append(f"inputs (the file declares {told}; an image is expected)")
+            return ["[[inputs]]", "shape = []", ""]
+        yolo = decoding.kind.startswith("yolo") or facts.yolo
+        pixels = decoding.pixels
+        ir = "MO_version" in self._spec.metadata  # with the normalisation inside
+        # pixels as OpenCV has them: OpenVINO's zoo, YOLOX and YuNet
+        plain = (
+            decoding.kind in ("yolox", "openvino-detection-output")
+            or (decoding.kind == "anchor-free" and not decoding.options)
+            or (ir and decoding.options.get("version") in ("v3", "v4"))
+        )
+        zoo = plain or (ir and not yolo)
+        channels = self._shape[self._layout.index("C") - 4]
+        colour = "GRAY" if channels == 1 else facts.colour or ("BGR" if zoo else "RGB")
+        normalisation, quantised_lines = self._quantised(image, decoding, channels)
+        colour = "BGR" if normalisation is CAFFE else colour
+        colour = str(pixels.get("colour", colour)) if channels == 3 else colour
+        colour += "A" if channels == 4 else ""
+        resize = facts.resize or pixels.get("resize") or self._resize(decoding, yolo=yolo)
+        lines = [
+            "[[inputs]]",
+            f"name = {_toml(image.name)}",
+            f"layout = {_toml(self._layout)}",
+            *([f"dtype = {_toml(image.dtype)}"] if image.dtype in _IMAGE_DTYPES else []),
+            f"shape = {self._shape}",
+            f"colour = {_toml(colour)}",
+            f"resize = {_toml(resize)}",
+            *([f"align = {_toml(pixels['align'])}"] if "align" in pixels else []),
+            *([f"crop_fraction = {facts.crop_fraction:.4g}"] if facts.crop_fraction else []),
+        ]
+        if image.dtype.startswith("float") and pixels and not (facts.mean or facts.scale):
+            lines += [f"{key} = {_toml(pixels[key])}" for key in ("mean", "scale") if key in pixels]
+        elif image.dtype.startswith("float"):
+            if facts.mean:
+                lines.append(f"mean = {_toml(facts.mean)}")
+            if facts.scale or (yolo and not plain):
+                lines.append(f"scale = {_toml(facts.scale or 255.0)}")
+            elif not facts.mean and not zoo:
+                lines += self._usual_scale(decoding)
+        lines += [*quantised_lines, ""]
+        for spec in tensors:
+            if spec is image:
+                continue
+            constant = self._constant(spec)
+            if constant is None:
+                text = f"inputs.constant (the value of the input {spec.name!r} {list(spec.shape)})"
+                self._lacking.append(text)
+            lines += [
+                "[[inputs]]",
+                f"name = {_toml(spec.name)}",
+                f"dtype = {_toml(spec.dtype)}",
+                f"shape = {self._constant_shape(spec)}",
+                f"constant = {constant or [0]}",
+                "",
+            ]
+        return lines
+
+    def _quantised(
+        self, image: TensorSpec, decoding: OutputFormat, channels: int
+    ) -> tuple[Normalisation | None, list[str]]:
+        """Returns the normalisation of a quantised input, and the card's lines if it needs any."""
+        quantisation = image.quantisation or input_quantisation(self._file.path)
+        if image.dtype not in ("uint8", "int8") or quantisation is None:
+            return None, []
+        facts = self._facts
+        convention = convention_of(decoding.kind, decoding.options.get("version"))
+        if facts.mean or facts.scale:
+            convention = Normalisation(facts.mean or (0.0,), facts.scale or (1.0,))
+        elif facts.yolo:
+            convention = convention or UNIT
+        elif decoding.pixels.keys() & {"mean", "scale"}:
+            usual: dict[str, Any] = {"mean": 0.0, "scale": 1.0, **decoding.pixels}
+            convention = Normalisation(
+                *(tuple(np.ravel(usual[k]).tolist()) for k in ("mean", "scale"))
+            )
+        real = input_range(image.dtype, quantisation, convention, channels)
+        is_declared = facts.yolo or bool(facts.mean or facts.scale)
+        if not real.is_certain or not (real.is_plain or is_declared):
+            self._doubtful.append(
+                f"inputs.mean and scale ({real}, so {real.normalisation} is assumed; compare it "
+                "with the preprocessing in training, or run edgesdk models eval)"
+            )
+        if real.is_plain:
+            return None, []
+        mean, scale = real.normalisation
+        return real.normalisation, [
+            *([f"mean = {_toml(mean)}"] if any(mean) else []),
+            f"scale = {_toml(scale)}",
+            f"quantisation = {{ scale = {quantisation.scale!r}, "
+            f"zero_point = {quantisation.zero_point} }}",
+        ]
+
+    def _usual_scale(self, decoding: OutputFormat) -> list[str]:
+        """Returns the usual normalisation for this kind of model, since most files do not declare
+        one.
+        """
+        if self._shape[self._layout.index("C") - 4] != 3:
+            usual = ["scale = 255.0"]
+        elif decoding.kind == "anchor-free" or (
+            self._layout == "NHWC" and decoding.task != "detect"
+        ):  # SCRFD, Keras
+            usual = ["mean = 127.5", "scale = 127.5"]
+        elif decoding.task == "detect" and not {"pred_boxes", "dets"} & {
+            *decoding.outputs.values()
+        }:
+            usual = ["scale = 255.0"]
+        else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
+            usual = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
+        self._doubtful.append(
+            "inputs.mean and scale (the file has none, so common values are assumed; if few "
+            "objects are detected, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
+        )
+        return usual
+
+
+_IMAGE_DTYPES = ("uint8", "int8", "float16", "float32")  # a model gets others all the same
+_KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
+
+
+# the minimum side of an image, since other tensors can also have a dimension of three or four
+_SMALLEST = 8
+
+
+def _image_of(tensors: tuple[TensorSpec, ...]) -> tuple[TensorSpec | None, str]:
+    """Returns the image input and its layout. Some have no batch axis."""
+    for axes in (4, 3):
+        for tensor in tensors:
+            if len(tensor.shape) == axes:
+                *_, first, second, last = tensor.shape
+                if last in (1, 3, 4) and min(first or _SMALLEST, second or _SMALLEST) >= _SMALLEST:
+                    return tensor, "NHWC"
+                if first in (1, 3, 4) and min(second or _SMALLEST, last or _SMALLEST) >= _SMALLEST:
+                    return tensor, "NCHW"
+    for tensor in tensors:  # Hugging Face's exporter leaves all open
+        if len(tensor.shape) == 4 and not any(tensor.shape[1:]):
+            return tensor, "NCHW"
+    return None, ""
+
+
+def _key(text: str) -> str:
+    return text if re.fullmatch(r"[A-Za-z0-9_-]+", text) else _toml(text)
+
+
+def _toml(value: Any) -> str:
+    """Formats a TOML value on one line."""
+    if isinstance(value, tuple) and len(value) == 1:
+        value = value[0]
+    if isinstance(value, float):
+        return f"{value:.6g}" if value % 1 else f"{value:.1f}"
+    if isinstance(value, dict):
+        return f"{{ {', '.join(f'{_key(k)} = {_toml(v)}' for k, v in value.items())} }}"
+    return str(tomlkit.item(value).as_string())

@@ -1,0 +1,247 @@
+"""Creates a card in the cache for a model at a URL, on the Hugging Face Hub, or in a read-only
+folder.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path, PurePosixPath
+from typing import Annotated, Any
+from urllib.parse import unquote, urlsplit
+
+import msgspec
+
+from edgesdk.errors import DigestMismatch, ModelError, ModelInvalid, ModelNotFound, UsageError
+from edgesdk.inference.model_file import fingerprint, model_files
+from edgesdk.models.download import locked, storage_error, weights_beside
+from edgesdk.models.drafting.card_draft import Draft, draft_card
+from edgesdk.models.metadata import timm_settings
+from edgesdk.models.remote import (
+    HubAddress,
+    Progress,
+    hub_endpoint,
+    read_document,
+    transfer,
+    url_of,
+)
+from edgesdk.support import toml
+from edgesdk.support.files import write_atomically
+from edgesdk.support.redaction import redact
+
+_MODEL_SUFFIXES = (".onnx", ".tflite", ".xml", ".pb", ".hef", ".rknn")
+_CONFIGS = ("config.json", "preprocessor_config.json")
+_WEIGHTS = "model.safetensors"  # other formats of the Hub run code when they are loaded
+_EXPORT_TASKS = ("object-detection", "image-classification")
+_MAX_LISTING_BYTES = 16 << 20
+
+
+class _HubFile(msgspec.Struct):
+    rfilename: str
+
+
+class _HubModel(msgspec.Struct):
+    sha: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{40}$")]
+    siblings: list[_HubFile] = []
+    pipeline_tag: str | None = None
+
+
+def is_address(text: str) -> bool:
+    """Returns whether *text* has a scheme, such as ``https://`` or ``hf://``."""
+    return re.match(r"[A-Za-z][A-Za-z0-9+.-]*://", text) is not None
+
+
+def import_file(model: Path, cache: Path) -> tuple[Path, Draft]:
+    """Drafts a card in *cache* that refers to *model* by symbolic links.
+
+    Returns the card's path and its draft. Raises as
+    :func:`~edgesdk.models.drafting.card_draft.draft_card`.
+    """
+    model = model.absolute()
+    draft = draft_card(model)
+    folder = _folder(cache, f"{model} {fingerprint(model)}")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for variant in toml.loads(draft.text)["variants"]:
+            for file in model_files(model.with_name(variant["file"])):
+                (folder / file.name).unlink(missing_ok=True)
+                (folder / file.name).symlink_to(file)
+        return _keep(folder / model.name, draft)
+    except OSError as error:
+        raise storage_error(error, folder) from None
+
+
+def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path, Draft]:
+    """Downloads the model at *address* into *cache*, and drafts a card that pins its SHA-256.
+
+    address: ``https://HOST/FILE`` or ``hf://OWNER/REPO[@REVISION][/FILE]``, optionally followed by
+    ``#sha256=HEX``. Returns the card's path and its draft.
+
+    :raises UsageError: the address is malformed or ambiguous, or an export lacks its extra.
+    :raises NetworkUnavailable, ModelError, BackendUnavailable: it cannot be fetched or loaded.
+    """
+    address, _, fragment = address.partition("#")
+    if fragment and not re.fullmatch("sha256=[0-9a-fA-F]{64}", fragment):
+        raise UsageError(f"#{fragment}: expected #sha256= and 64 hex digits")
+    root = cache / "models" / "added"
+    try:
+        with locked(root, "import"):
+            fetch = _from_hub if address.startswith("hf://") else _from_url
+            model, name, source = fetch(address, cache, progress)
+            if fragment and (found := fingerprint(model)) != fragment[7:].lower():
+                if not any(model.parent.glob("*.card.toml")):  # else an added model uses it
+                    shutil.rmtree(model.parent)
+                raise DigestMismatch(f"{model.name} has sha256 {found}, not {fragment[7:]}")
+            draft = draft_card(model)
+            name = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-._")[:100] or "model"
+            return _keep(model, replace(draft, text=_named(draft.text, name, source)))
+    except OSError as error:
+        raise storage_error(error, root) from None
+
+
+def _named(card: str, name: str, source: str | None) -> str:
+    """Sets the model's *name* and its first variant's *source* in the draft *card*."""
+    import tomlkit
+
+    document: Any = tomlkit.parse(card)
+    document["name"] = name
+    if source:
+        document["variants"][0]["source"] = source
+    return tomlkit.dumps(document)
+
+
+def _folder(cache: Path, identity: str) -> Path:
+    return cache / "models" / "added" / hashlib.sha256(identity.encode()).hexdigest()[:12]
+
+
+def _keep(model: Path, draft: Draft) -> tuple[Path, Draft]:
+    """Writes the card beside *model*. One from an earlier import stays: it may have been edited."""
+    card = model.with_name(f"{model.stem}.card.toml")
+    if card.exists():
+        return card, replace(draft, lacking=())
+    write_atomically(card, draft.text.encode())
+    return card, draft
+
+
+def _from_url(url: str, cache: Path, progress: Progress) -> tuple[Path, str, str]:
+    """Returns the model's file, a name for it, and the source for its card."""
+    parts = urlsplit(url_of(url))
+    file = PurePosixPath(PurePosixPath(unquote(parts.path)).name)
+    _check_kind(file, redact(url))
+    # The content of a URL may change, so nothing of an earlier run is reused.
+    with tempfile.TemporaryDirectory(dir=cache / "models" / "added") as temporary:
+        fresh = Path(temporary, file)
+        _download_model(url, fresh, progress)
+        model = _folder(cache, fingerprint(fresh)) / file
+        model.parent.mkdir(exist_ok=True)
+        for part in model_files(fresh):
+            part.replace(model.with_name(part.name))
+    # Credentials and signed queries are secrets, and expire: they do not belong in a card.
+    return model, file.stem, "" if parts.username or parts.query else url.replace(" ", "%20")
+
+
+def _check_kind(file: PurePosixPath, address: str) -> None:
+    if file.suffix not in _MODEL_SUFFIXES or not file.name.isprintable():
+        raise UsageError(
+            f"{address} does not name a model file ({', '.join(_MODEL_SUFFIXES)}); for a Hugging "
+            "Face repository, write hf://OWNER/REPO"
+        )
+
+
+def _download_model(url: str, target: Path, progress: Progress) -> None:
+    if target.suffix == ".xml":
+        _download(weights_beside(url), target.with_suffix(".bin"), progress)
+    _download(url, target, progress)
+
+
+def _download(url: str, target: Path, progress: Progress) -> None:
+    if not target.exists():
+        partial = target.with_name(f".{target.name}.partial")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        transfer(url, partial, progress)
+        partial.replace(target)
+
+
+def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str, str]:
+    """As :func:`_from_url`. The source names a commit; an exported model has none."""
+    hub = HubAddress.parse(address)
+    url = f"{hub_endpoint()}/api/models/{hub.repository}/revision/{hub.revision}"
+    try:
+        listing = msgspec.json.decode(read_document(url, _MAX_LISTING_BYTES), type=_HubModel)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise ModelError(f"{redact(url)} did not describe a model: {error}") from None
+    files = [one.rfilename for one in listing.siblings]
+    hub = replace(hub, revision=listing.sha, file=_model_among(hub, files))
+    folder, name = _folder(cache, str(hub)), hub.repository.partition("/")[2]
+    if hub.file:
+        _check_kind(PurePosixPath(hub.file), address)
+    elif not (folder / "model.onnx").exists():
+        _check_exportable(hub, listing, files)
+    for config in (config for config in _CONFIGS if config in files):
+        _download(url_of(str(replace(hub, file=config))), folder / config, progress)
+    if not hub.file:
+        return _export(hub, listing.pipeline_tag or "", folder, progress), name, ""
+    model = folder / PurePosixPath(hub.file).name
+    _download_model(url_of(str(hub)), model, progress)
+    if model.stem.startswith("model"):
+        return model, name + model.stem.removeprefix("model"), str(hub)
+    return model, model.stem, str(hub)
+
+
+def _model_among(hub: HubAddress, files: list[str]) -> str:
+    """Returns the repository's model file that *hub* means; empty if it has no ONNX file."""
+    onnx = [file for file in files if file.endswith(".onnx")]
+    some = ", ".join(onnx[:10]) or "no ONNX file"
+    if hub.file and hub.file not in files:
+        raise ModelNotFound(f"{hub.repository} has no file {hub.file!r}; it has {some}")
+    usual = [file for file in ("onnx/model.onnx", "model.onnx") if file in onnx]
+    if not hub.file and not usual and len(onnx) > 1:
+        raise UsageError(f"{hub.repository} has {some}; name one: hf://{hub.repository}/FILE")
+    return next(filter(None, [hub.file, *usual, *onnx]), "")
+
+
+def _check_exportable(hub: HubAddress, listing: _HubModel, files: list[str]) -> None:
+    lacks = f"{hub.repository} has no ONNX file"
+    if not {_WEIGHTS, _CONFIGS[0]} <= set(files) or listing.pipeline_tag not in _EXPORT_TASKS:
+        raise ModelNotFound(
+            f"{lacks}, and cannot be exported: that needs {_WEIGHTS}, {_CONFIGS[0]} and the task "
+            f"{' or '.join(_EXPORT_TASKS)} (it has {listing.pipeline_tag!r}). Name another model "
+            f"file with hf://{hub.repository}/FILE, or export it with its own tools"
+        )
+    if find_spec("optimum") is None:
+        raise UsageError(f"{lacks}; to export it, install the extra: pip install '.[export]'")
+
+
+def _export(hub: HubAddress, task: str, folder: Path, progress: Progress) -> Path:
+    """Exports with Optimum or timm, in a process of its own. No code of the repository is run."""
+    model = folder / "model.onnx"
+    if model.exists():
+        return model
+    _download(url_of(str(replace(hub, file=_WEIGHTS))), folder / _WEIGHTS, progress)
+    progress(f"the ONNX export of {hub.repository}", 0, None)
+    with tempfile.TemporaryDirectory(dir=folder.parent) as out:
+        exported = Path(out, model.name).absolute()
+        source = str(folder.absolute())
+        command = ["optimum.exporters.onnx", "--model", source, "--task", task, "."]
+        if timm_settings(folder):
+            command = ["edgesdk.models.drafting.timm_export", source, str(exported)]
+        ended = subprocess.run(
+            [sys.executable, "-m", *command],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            cwd=out,
+            check=False,
+        )
+        if ended.returncode or not exported.exists():
+            last = redact(ended.stderr.decode(errors="replace")).strip().rpartition("\n")[2]
+            raise ModelInvalid(f"cannot export {hub.repository} to ONNX: {last[:300]}")
+        exported.replace(model)
+    os.unlink(folder / _WEIGHTS)
+    return model

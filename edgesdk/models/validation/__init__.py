@@ -1,0 +1,1 @@
+"""Verifies a model's outputs, and measures its accuracy."""

@@ -1,0 +1,225 @@
+"""Measures a detector's accuracy and speed on a labelled dataset, with COCO's metrics."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.inference import Backend, LoadOptions, discover, open_session
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import Variant
+from edgesdk.models.codec import Codec
+from edgesdk.models.validation.dataset import Dataset
+from edgesdk.values import Detections
+
+LOWEST_SCORE = 0.001
+"""AP integrates over all thresholds, so detections are decoded down to this score."""
+
+_MAX_DETECTIONS = 100  # per image and class, as COCO defines it
+
+
+class EvalTarget(NamedTuple):
+    """Names one variant on one device of a backend."""
+
+    variant: Variant
+    backend: Backend
+    device: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClassAccuracy:
+    """Holds the figures of a class that has objects in the dataset.
+
+    known: the model has the class; else its figures are 0. ap: over IoU 0.5 to 0.95. recall: at
+    IoU 0.5 and the evaluation's score. curve: the precision at IoU 0.5, at recall 0, 0.01, ... 1.
+    """
+
+    name: str
+    objects: int
+    known: bool
+    ap: float
+    ap50: float
+    recall: float
+    curve: list[float] = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelAccuracy:
+    """Holds the figures of one target.
+
+    map, map50, recall: means over *classes*. map_known: over those that the model has.
+    milliseconds: the median per image of preprocessing, inference and decoding at the score.
+    """
+
+    precision: str
+    milliseconds: float
+    map: float
+    map50: float
+    map_known: float
+    recall: float
+    classes: list[ClassAccuracy]
+
+
+def check_evaluable(card: ModelCard) -> None:
+    """Raises UsageError unless *card* detects in images and the evaluator is installed."""
+    if card.task != "detect" or card.backbone is not None:
+        kind = f"has the task {card.task}" if card.task != "detect" else "is a head on a backbone"
+        raise UsageError(f"{card.name} {kind}; only detectors that take images can be evaluated")
+    if find_spec("faster_coco_eval") is None:
+        raise UsageError("evaluation needs the extra: pip install -c constraints.txt '.[eval]'")
+
+
+def targets_of(card: ModelCard, backends: Sequence[str] = ()) -> Iterator[EvalTarget]:
+    """Yields each present variant on each device here that can run it, of *backends* if given."""
+    for variant in filter(card.is_present, card.variants):
+        for entry in discover():
+            able = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+            wanted = able & set(variant.backends) and (not backends or entry.name in backends)
+            if wanted and entry.backend is not None and entry.probe().available:
+                try:
+                    devices = entry.backend.devices()
+                except EdgeError:  # edgesdk doctor reports why
+                    continue
+                yield from (EvalTarget(variant, entry.backend, one.name) for one in devices)
+
+
+def evaluate_model(
+    card: ModelCard,
+    target: EvalTarget,
+    dataset: Dataset,
+    *,
+    score: float,
+    threads: int = 0,
+    progress: Callable[[float], None] = lambda part: None,
+) -> ModelAccuracy:
+    """Runs *target* on every image, loaded as a node loads it. Classes match by name, in any case.
+
+    score: the threshold for recall. progress: receives the fraction of the images that is done.
+
+    :raises UsageError: an image cannot be read, or the model has none of the dataset's classes.
+    :raises ModelError, BackendError: the model does not run on this target.
+    """
+    ids = {name.casefold(): number for number, name in reversed(dataset.classes.items())}
+    merged = {number: ids[name.casefold()] for number, name in dataset.classes.items()}
+    known = {name.casefold() for name in card.classes}
+    if known and not known & ids.keys():
+        raise UsageError(
+            f"{card.name} has none of the dataset's classes ({', '.join(list(ids)[:8])}); it has "
+            f"{', '.join(card.classes[:8])}. Classes match by name"
+        )
+    truths: list[dict[str, Any]] = []
+    found: list[dict[str, Any]] = []
+    seconds = []
+    options = LoadOptions(threads, precision="fast")
+    session = open_session(target.backend, card.model_file(target.variant), target.device, options)
+    try:
+        described = session.describe()
+        codec = Codec(card, target.variant, described)
+        for image_id, image in enumerate(dataset.images):
+            pixels = image.read()
+            began = time.perf_counter()
+            feeds, geometries = codec.encode([(pixels, "BGR", None)], codec.batch)
+            outputs = session.infer(feeds)
+            codec.decode(outputs, geometries, score=score)
+            seconds.append(time.perf_counter() - began)
+            (value,) = codec.decode(outputs, geometries, score=min(score, LOWEST_SCORE))
+            assert isinstance(value, Detections)
+            known |= {label.casefold() for label in value.labels}  # a card may have no labels
+            found += _rows(value, image_id, ids)
+            scale = np.tile(pixels.shape[1::-1], 2) if image.normalised else 1
+            for one in image.objects:
+                row = _row(image_id, merged[one.class_id], (np.array(one.box) * scale).tolist())
+                truths.append(row | {"iscrowd": int(one.crowd), "area": one.area or row["area"]})
+            progress((image_id + 1) / len(dataset.images))
+    finally:
+        session.unload()
+    classes = _class_figures(dataset, truths, found, known, score)
+    return ModelAccuracy(
+        precision=described.precision,
+        milliseconds=round(statistics.median(seconds) * 1e3, 2),
+        map=_mean([one.ap for one in classes]),
+        map50=_mean([one.ap50 for one in classes]),
+        map_known=_mean([one.ap for one in classes if one.known]),
+        recall=_mean([one.recall for one in classes]),
+        classes=classes,
+    )
+
+
+def _row(image_id: int, class_id: int, box: list[float]) -> dict[str, Any]:
+    return {"image_id": image_id, "category_id": class_id, "bbox": box, "area": box[2] * box[3]}
+
+
+def _rows(value: Detections, image_id: int, ids: dict[str, int]) -> Iterator[dict[str, Any]]:
+    rows = zip(value.labels, value.scores.tolist(), value.boxes.tolist(), strict=True)
+    for label, score, (x1, y1, x2, y2) in rows:
+        if label.casefold() in ids:
+            yield _row(image_id, ids[label.casefold()], [x1, y1, x2 - x1, y2 - y1]) | {
+                "score": score
+            }
+
+
+def _class_figures(
+    dataset: Dataset,
+    truths: list[dict[str, Any]],
+    found: list[dict[str, Any]],
+    known: set[str],
+    score: float,
+) -> list[ClassAccuracy]:
+    """Returns the figures of each class that has objects, the most frequent class first."""
+    counts = Counter(row["category_id"] for row in truths if not row["iscrowd"])
+    class_ids = sorted(counts)
+    if not class_ids:
+        return []
+    images = len(dataset.images)
+    precision, _ = _coco_eval(images, class_ids, truths, found)
+    _, recall = _coco_eval(images, class_ids, truths, [r for r in found if r["score"] >= score])
+    figures = [
+        ClassAccuracy(
+            name=dataset.classes[number],
+            objects=counts[number],
+            known=dataset.classes[number].casefold() in known,
+            ap=_mean(precision[:, :, at].ravel().tolist()),
+            ap50=_mean(precision[0, :, at].tolist()),
+            recall=round(float(recall[0, at]), 4),
+            curve=precision[0, :, at].round(4).tolist(),
+        )
+        for at, number in enumerate(class_ids)
+    ]
+    return sorted(figures, key=lambda one: (-one.objects, one.name))
+
+
+def _coco_eval(
+    images: int, class_ids: list[int], truths: list[dict[str, Any]], found: list[dict[str, Any]]
+) -> tuple[Any, Any]:
+    """Returns precision ``[IoU, recall, class]`` and recall ``[IoU, class]``."""
+    from faster_coco_eval import COCO, COCOeval_faster  # type: ignore[import-untyped]
+
+    def indexed(rows: list[dict[str, Any]]) -> Any:
+        # The evaluator reserves the id 0 for "no match".
+        annotations = [{"iscrowd": 0, **row, "id": n} for n, row in enumerate(rows, 1)]
+        return COCO(
+            {
+                "images": [{"id": number} for number in range(images)],
+                "categories": [{"id": number, "name": str(number)} for number in class_ids],
+                "annotations": [row for row in annotations if row["category_id"] in class_ids],
+            }
+        )
+
+    evaluator = COCOeval_faster(indexed(truths), indexed(found), "bbox")
+    evaluator.params.maxDets = [_MAX_DETECTIONS]
+    evaluator.evaluate()
+    evaluator.accumulate()
+    precision, recall = evaluator.eval["precision"], evaluator.eval["recall"]
+    return np.maximum(precision[..., 0, -1], 0), np.maximum(recall[..., 0, -1], 0)
+
+
+def _mean(values: Sequence[float]) -> float:
+    return round(statistics.fmean(values), 4) if values else 0.0

@@ -1,0 +1,373 @@
+"""Verifies that this machine's backends reproduce the outputs recorded for a model card.
+
+Each backend runs a golden input. Its outputs, and a detector's decoded boxes, are compared with the
+recorded ones.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Literal
+
+import msgspec
+import numpy as np
+from msgspec import Meta
+from numpy.typing import NDArray
+
+from edgesdk.errors import CardError, DeviceUnavailable, EdgeError
+from edgesdk.inference import Backend, LoadOptions, Session, discover, open_session
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import (
+    Classify,
+    DetectionOutput,
+    Embed,
+    Raw,
+    SsdNms,
+    TflitePostprocess,
+    Variant,
+    YoloNmsFree,
+)
+from edgesdk.models.codec import Codec
+from edgesdk.models.validation.probe import (
+    ProbeBox,
+    distant_image,
+    input_image,
+    probe_boxes,
+    unmatched,
+)
+from edgesdk.models.validation.probe import golden_image as golden_image
+
+Outcome = Literal["agrees", "disagrees", "runs", "failed", "unavailable", "absent"]
+MAX_GOLDEN_BYTES = 16 << 20
+SAMPLES = 64
+_ROUNDS = 5
+TOLERANCE = 0.02  # of an output's range, for a card without golden outputs
+EVIDENT = 0.1  # quantisation may remove a detection with a lower score
+_SCORE_TOLERANCE = 0.2  # by which quantisation may lower a score
+BUILT_IN_NMS = SsdNms | TflitePostprocess | DetectionOutput | YoloNmsFree
+_REMEDY = "set golden.input in the card to an image with objects that the model detects"
+
+
+class GoldenOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Holds samples of one output, evenly spread over it, and its extremes."""
+
+    shape: list[int]
+    low: float
+    high: float
+    samples: Annotated[list[float], Meta(max_length=4096)]
+
+
+class GoldenDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Holds outputs by role, and a detector's boxes, best first. made_by: the backend and version
+    that gave them."""
+
+    schema: Literal[1]
+    made_by: str
+    outputs: dict[str, GoldenOutput]
+    detections: Annotated[list[ProbeBox], Meta(max_length=100_000)] | None = None
+
+
+@dataclass(frozen=True)
+class VerifyResult:
+    """Holds the result of verifying one variant on one backend.
+
+    Attributes:
+        outcome: ``agrees`` or ``disagrees`` with the golden outputs, ``runs`` if there are none,
+            ``failed``, ``unavailable`` (the backend) or ``absent`` (the file).
+        difference: The largest difference, as a fraction of an output's range.
+        detections: Decoded from the golden input, best first. None unless the model is a detector.
+    """
+
+    file: str
+    backend: str
+    outcome: Outcome
+    detail: str = ""
+    backend_version: str = ""
+    executed_on: str = ""
+    precision: str = ""
+    device: str = ""
+    difference: float | None = None
+    milliseconds: float | None = None
+    inferred: dict[str, str] = field(default_factory=dict)
+    outputs: dict[str, GoldenOutput] = field(default_factory=dict, repr=False)
+    detections: list[ProbeBox] | None = field(default=None, repr=False)
+
+
+def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Iterator[VerifyResult]:
+    """Runs the golden input through every variant on every device of the backends that the card
+    names.
+
+    Outputs and decoded detections are compared with the card's golden ones; where it has none, with
+    the first run. recording: the golden file is about to be written, so it may be missing. Yields
+    as each run ends; failures are yielded as results, not raised.
+    """
+    named = card.document.golden
+    is_new = recording and named is not None and not (card.path.parent / named.outputs).exists()
+    reference = None if is_new else load_golden(card)
+    for variant in card.variants:
+        for verdict in _run_everywhere(card, variant, threads):
+            if verdict.outcome == "runs":
+                verdict = judged(card, verdict, reference)
+            if verdict.outcome in ("runs", "agrees"):
+                own = golden_of(verdict)
+                if reference is None:
+                    reference = own
+                elif reference.detections is None:  # recorded by a release that kept none
+                    reference = msgspec.structs.replace(reference, detections=own.detections)
+            yield verdict
+
+
+def check(card: ModelCard) -> None:
+    """Loads every present variant, in the first of its backends that has a free device on this
+    machine, and checks the card against it.
+
+    :raises CardError: the card does not fit the model. :raises ModelInvalid, ModelUnsupported: the
+    model cannot be loaded.
+    """
+    entries = {entry.name: entry for entry in discover()}
+    for variant in filter(card.is_present, card.variants):
+        for name in variant.backends:
+            backend = entries[name].backend if name in entries else None
+            if backend is not None and entries[name].probe().available:
+                try:
+                    session = open_session(backend, card.model_file(variant))
+                except DeviceUnavailable:  # unplugged, or another program has it
+                    continue
+                try:
+                    Codec(card, variant, session.describe())
+                finally:
+                    session.unload()
+                break
+
+
+def record_golden(verdict: VerifyResult) -> bytes:
+    """Makes the golden outputs document of a verdict that ran."""
+    return msgspec.json.format(msgspec.json.encode(golden_of(verdict)), indent=1)
+
+
+def golden_of(verdict: VerifyResult) -> GoldenDocument:
+    """Returns the outputs and detections of *verdict* as a reference for other runs."""
+    made_by = f"{verdict.backend} {verdict.backend_version}"
+    return GoldenDocument(1, made_by, verdict.outputs, verdict.detections)
+
+
+def judged(
+    card: ModelCard, verdict: VerifyResult, reference: GoldenDocument | None, least: float = 0.0
+) -> VerifyResult:
+    """Returns *verdict*, which ran, with the outcome of comparing it with *reference*, within the
+    card's tolerance or *least*, whichever is larger.
+    """
+    expected, found = None if reference is None else reference.detections, verdict.detections
+    has_boxes = found is not None and any(box.score >= EVIDENT for box in expected or ())
+    tolerance = max(least, card.document.golden.tolerance if card.document.golden else TOLERANCE)
+    apart = None
+    if reference is not None and reference.outputs and verdict.outputs:
+        apart = largest_difference(reference.outputs, verdict.outputs)
+    if apart == math.inf and has_boxes:  # a variant may lay out its outputs differently
+        apart = None
+    verdict = replace(verdict, difference=None if apart == math.inf else apart)
+    if reference is not None:
+        fault = ""
+        if expected is not None and found is not None:
+            fault = _detection_fault(card, expected, found, max(tolerance, _SCORE_TOLERANCE))
+        if not fault and apart is not None and apart > tolerance:
+            shown = "outputs of another shape" if apart == math.inf else f"{apart:.2g} of the range"
+            fault = f"by {shown} (allowed: {tolerance:g})"
+        if fault:
+            detail = f"differs from {reference.made_by} {fault}"
+            return replace(verdict, outcome="disagrees", detail=detail)
+    if found == []:
+        if verdict.outputs and not isinstance(card.decode, BUILT_IN_NMS):
+            detail = f"every score is zero: the conversion may have rounded them away; or {_REMEDY}"
+            return replace(verdict, outcome="failed", detail=detail)
+        return replace(verdict, detail=f"no detections to compare; {_REMEDY}")
+    if has_boxes or apart is not None:
+        return replace(verdict, outcome="agrees", detail="")
+    return verdict
+
+
+def _detection_fault(
+    card: ModelCard, expected: list[ProbeBox], found: list[ProbeBox], tolerance: float
+) -> str:
+    """Describes how *found* differs from *expected*; empty if they agree."""
+    best = max((box.score for box in expected + found), default=0.0)
+    # Without a detection above the card's threshold, the best one below it is the evidence.
+    least = max(EVIDENT, min(getattr(card.decode, "score", 0.0), best))
+    for word, ours, theirs in (("missing", expected, found), ("additional", found, expected)):
+        if odd := unmatched(ours, theirs, least=least, tolerance=tolerance):
+            name = card.labels.get(odd[0].label_id) or f"class {odd[0].label_id}"
+            return (
+                f"in its detections: {word} {name} with score {odd[0].score:.2f}; "
+                f"its best score is {found[0].score if found else 0:.2f}"
+            )
+    return ""
+
+
+def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator[VerifyResult]:
+    """Runs *variant* on each device of each backend that may run it."""
+
+    def lacks(backend: str, outcome: Outcome, detail: str) -> VerifyResult:
+        return VerifyResult(variant.file, backend, outcome, detail)
+
+    entries = {entry.name: entry for entry in discover()}
+    others = [
+        name
+        for name, entry in entries.items()
+        if set(getattr(entry.backend, "runs_variants_of", ())) & set(variant.backends)
+    ]
+    for name in (*variant.backends, *others):
+        if not card.is_present(variant):
+            way = f"edgesdk models pull {card.name}" if variant.source else "copy it to that path"
+            yield lacks(name, "absent", f"the file is missing: {way}")
+            continue
+        if name not in entries:
+            known = ", ".join(entries)
+            yield lacks(name, "unavailable", f"no such backend; available: {known}")
+            continue
+        backend, probe = entries[name].backend, entries[name].probe()
+        if backend is None or not probe.available:
+            if name not in others:
+                detail = f"{probe.detail}; {probe.next_step}" if probe.next_step else probe.detail
+                yield lacks(name, "unavailable", detail)
+            continue
+        try:
+            devices = [device.name for device in backend.devices()]
+            why_none = probe.detail or "none of its devices is available"
+        except EdgeError as error:
+            devices, why_none = [], str(error)
+        if not devices and name not in others:
+            yield lacks(name, "unavailable", why_none)
+        for device in devices:
+            verdict = run_variant(card, variant, backend, device, threads)
+            yield replace(verdict, backend_version=probe.version, device=device)
+
+
+def run_variant(
+    card: ModelCard,
+    variant: Variant,
+    backend: Backend,
+    device: str,
+    threads: int = 0,
+    distance: int = 1,
+) -> VerifyResult:
+    """Loads *variant* on one device, and calls :func:`measure`. A failure is a result."""
+    try:
+        card.check_file(variant)
+        session = open_session(backend, card.model_file(variant), device, LoadOptions(threads))
+        try:
+            return measure(card, variant, session, distance, _ROUNDS, backend.name)
+        finally:
+            session.unload()
+    except EdgeError as e:
+        return VerifyResult(variant.file, backend.name, "failed", str(e))
+
+
+def measure(
+    card: ModelCard,
+    variant: Variant,
+    session: Session,
+    distance: int = 1,
+    rounds: int = 0,
+    backend: str = "",
+) -> VerifyResult:
+    """Runs the golden input in *session*, and times *rounds* more inferences. Raises EdgeError.
+
+    With a *distance* above 1, the input is :func:`~edgesdk.models.validation.probe.distant_image`.
+    """
+    described = session.describe()
+    codec = Codec(card, variant, described)
+    image: Any = codec.features and codec.features.example()
+    if image is None and distance > 1:
+        image = distant_image(*codec.size, distance), "RGB", None
+    elif image is None:
+        image = input_image(card, *codec.size), "RGB", None
+    feeds, geometries = codec.encode([image], codec.batch)
+    outputs = session.infer(feeds)
+    detections = None
+    if isinstance(card.decode, Classify | Embed | Raw):
+        codec.decode(outputs, geometries)
+    else:
+        (boxes,) = probe_boxes(codec, outputs, geometries)
+        detections = boxes[:1] + [box for box in boxes[1:] if box.score >= EVIDENT / 2]
+    took = []
+    for _ in range(rounds):
+        began = time.perf_counter()
+        session.infer(feeds)
+        took.append(time.perf_counter() - began)
+    roles = codec.by_role(outputs)
+    return VerifyResult(
+        variant.file,
+        backend or described.backend,
+        "runs",
+        "no golden outputs to compare with",
+        executed_on=described.executed_on,
+        precision=described.precision,
+        milliseconds=round(min(took) * 1e3, 2) if took else None,
+        inferred=dict(codec.inferred),
+        # Boxes that a runtime decodes itself correspond to no output of the file.
+        outputs={} if described.decoded else sample_outputs(card, roles),
+        detections=detections,
+    )
+
+
+def load_golden(card: ModelCard) -> GoldenDocument | None:
+    """Loads the golden outputs that *card* names, None if it names none.
+
+    :raises CardError: the file is missing or wrong.
+    """
+    golden = card.document.golden
+    if golden is None:
+        return None
+    path = card.path.parent / golden.outputs
+    try:
+        if path.exists() and not path.is_file():
+            raise CardError(f"{card.path}: golden.outputs: {path} is not a regular file")
+        with path.open("rb") as f:
+            raw = f.read(MAX_GOLDEN_BYTES)
+        return msgspec.json.decode(raw, type=GoldenDocument)
+    except OSError as e:
+        reason = e.strerror or str(e)
+    except msgspec.DecodeError as e:
+        reason = str(e)
+    raise CardError(f"{card.path}: golden.outputs: {golden.outputs!r}: {reason}")
+
+
+def sample_outputs(card: ModelCard, roles: Mapping[str, NDArray[Any]]) -> dict[str, GoldenOutput]:
+    """Returns the golden samples of the outputs, by role.
+
+    For a model with built-in NMS only the scores are sampled, because rows with similar scores can
+    swap.
+    """
+    thinned = isinstance(card.decode, SsdNms | TflitePostprocess)
+    return {
+        role: _sample(array, ranked=thinned)
+        for role, array in roles.items()
+        if array.size and (not thinned or role == "scores")
+    }
+
+
+def _sample(array: NDArray[Any], *, ranked: bool) -> GoldenOutput:
+    flat = array.astype(np.float64).ravel()
+    if ranked:
+        flat = -np.sort(-flat)
+    at = np.linspace(0, flat.size - 1, min(SAMPLES, flat.size)).round().astype(np.intp)
+    samples = [round(float(v), 7) for v in flat[at]]
+    return GoldenOutput(list(array.shape), float(flat.min()), float(flat.max()), samples)
+
+
+def largest_difference(
+    expected: Mapping[str, GoldenOutput], found: Mapping[str, GoldenOutput]
+) -> float:
+    """Returns the largest difference, as a part of an output's range; inf for other shapes."""
+    worst = 0.0
+    for role, want in expected.items():
+        have = found.get(role)
+        if have is None or have.shape != want.shape or len(have.samples) != len(want.samples):
+            return float("inf")
+        extent = max(want.high - want.low, 1e-6)
+        apart = np.abs(np.array(have.samples) - np.array(want.samples)).max(initial=0.0)
+        worst = max(worst, float(apart) / extent) if np.isfinite(apart) else float("inf")
+    return worst

@@ -1,0 +1,146 @@
+"""Supplies the web UI's cluster view, from this node and from its peers."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+
+import msgspec
+
+from edgesdk.errors import UsageError, WireError
+from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
+from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
+from edgesdk.support.verbs import Verb
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.runtime import Node
+    from edgesdk.support.snapshot import HistogramView
+
+_ASK_S = 3.0
+# Any number of open pages then cost the peers the same.
+_REUSE_S = 2.0
+
+T = TypeVar("T")
+
+
+class ClusterActivity(msgspec.Struct, frozen=True, kw_only=True):
+    """The response of ``/cluster/activity``: this node first, and why others did not answer."""
+
+    schema: Literal[1] = 1
+    step_seconds: int = STEP_S
+    nodes: list[NodeActivity]
+    absent: dict[str, str] = {}
+
+
+class _DiagnosisRequest(msgspec.Struct):
+    camera: str
+    start: bool = False
+
+
+class ClusterOverview:
+    """Implements :class:`~edgesdk.support.snapshot.ClusterView` for *node*. Thread-safe.
+
+    Attributes:
+        pool_latency: Returns the detector pool's response times, if this node serves one.
+    """
+
+    def __init__(self, node: Callable[[], Node]) -> None:
+        self.pool_latency: Callable[[], HistogramView | None] = lambda: None
+        self._node = node
+        self._log = ActivityLog()
+        self._diagnoses = CameraDiagnoses()
+        self._recording, self._asking = threading.Lock(), threading.Lock()
+        self._latest: tuple[float, ClusterActivity] | None = None
+        self._closed = threading.Event()
+
+    def start(self) -> None:
+        """Starts to record the node's activity."""
+        threading.Thread(target=self._record, name="activity", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._diagnoses.close()
+
+    def verbs(self) -> dict[str, Verb]:
+        """Returns the requests with which the web UIs of peers see this node."""
+
+        def diagnosis(body: Any) -> CameraDiagnosis:
+            asked = _checked(body, _DiagnosisRequest)
+            return self._own_diagnosis(asked.camera, asked.start)
+
+        return {
+            "activity": Verb(lambda body: self._own_activity(), for_nodes=True),
+            "camera.diagnosis": Verb(diagnosis, for_nodes=True),
+        }
+
+    def activity(self) -> ClusterActivity:
+        with self._asking:
+            if self._latest is None or time.monotonic() - self._latest[0] > _REUSE_S:
+                found = self._collect()
+                self._latest = time.monotonic(), found
+            return self._latest[1]
+
+    def diagnosis(self, node: str, camera: str, *, start: bool) -> CameraDiagnosis:
+        peers = None if self._member is None else self._member.peer_requests
+        if node in (self._name, self._node().name):
+            return self._own_diagnosis(camera, start)
+        if peers is None:
+            raise UsageError(f"there is no node {node[:80]!r}; this node is {self._name}")
+        body = {"camera": camera, "start": start}
+        return _checked(peers.ask(node, "camera.diagnosis", body, _ASK_S), CameraDiagnosis)
+
+    @property
+    def _member(self) -> Member | None:
+        return cast("Member | None", self._node().inference.member)
+
+    @property
+    def _name(self) -> str:
+        """Returns the name under which peers know this node."""
+        return self._node().name if self._member is None else self._member.credentials.node_id
+
+    def _record(self) -> None:
+        while True:
+            sent = {} if self._member is None else self._member.groups_sent()
+            counters = counters_of(self._node().snapshot(), sent, self.pool_latency())
+            with self._recording:
+                self._log.add(time.monotonic(), counters)
+            if self._closed.wait(STEP_S):
+                return
+
+    def _own_activity(self) -> NodeActivity:
+        now = self._node().snapshot()
+        with self._recording:
+            return msgspec.structs.replace(self._log.report(now), node=self._name)
+
+    def _collect(self) -> ClusterActivity:
+        nodes = [self._own_activity()]
+        if self._member is None:
+            return ClusterActivity(nodes=nodes)
+        answers, absent = self._member.peer_requests.ask_all("activity", None, _ASK_S)
+        for name, answer in answers.items():
+            try:
+                nodes.append(msgspec.structs.replace(_checked(answer, NodeActivity), node=name))
+            except WireError as error:  # noqa: PERF203
+                absent[name] = str(error)
+        return ClusterActivity(nodes=nodes, absent=absent)
+
+    def _own_diagnosis(self, camera: str, start: bool) -> CameraDiagnosis:
+        node = self._node()
+        configured, now = node.spec.cameras.get(camera), node.snapshot().cameras.get(camera)
+        if configured is None or now is None:
+            raise UsageError(f"node {self._name} has no camera {camera[:80]!r}")
+        if start:
+            if now.state == "streaming":  # many cameras allow only one or two connections
+                raise UsageError(f"camera {camera} is streaming, so it is not tested")
+            self._diagnoses.start(camera, configured.uri)
+        return self._diagnoses.state(camera, configured.uri)
+
+
+def _checked(body: Any, kind: type[T]) -> T:
+    try:
+        return msgspec.convert(body, kind)
+    except msgspec.ValidationError as error:
+        raise WireError(f"malformed message from a peer: {error}") from None

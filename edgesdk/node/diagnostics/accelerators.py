@@ -1,0 +1,106 @@
+"""Reports how far each accelerator works: it is present, its runtime loads, an inference ran, and
+the result agrees with the CPU. Only the last is ``ok``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgesdk.inference.bus import Accelerator, find_accelerators
+from edgesdk.node.diagnostics.trials import best_trial
+from edgesdk.node.diagnostics.trials import try_devices as try_devices
+from edgesdk.support.records import Check
+
+if TYPE_CHECKING:
+    from edgesdk.models.validation.verify import VerifyResult
+
+_HAS_RUN = ("agrees", "runs", "disagrees")
+
+
+def check_accelerators(
+    root: Path,
+    unavailable: Mapping[str, str],
+    devices: Mapping[str, Sequence[str]],
+    trials: Sequence[VerifyResult] = (),
+    *,
+    places: Mapping[str, tuple[str, str]] | None = None,
+) -> Iterator[Check]:
+    """Checks each accelerator found under *root*, and each other one of *devices*.
+
+    For the arguments, see :func:`edgesdk.inference.bus.find_accelerators`.
+    """
+    told: set[tuple[str, str]] = set()
+    for one in find_accelerators(root, unavailable, devices, places or {}):
+        best = best_trial(t for t in trials if (t.backend, t.device) in one.ways)
+        if one.obstacle and (best is None or best.outcome not in _HAS_RUN):
+            told.update(one.ways)
+            yield _blocked(one)
+        else:
+            way = one.ways[0] if best is None else (best.backend, best.device)
+            told.add(way)
+            yield _tried(one.name, f"{one.where}: ", way, best)
+    # Some devices are known only to the runtime: a second one of a type, one in a container without
+    # bus access, or a remote server.
+    for backend, names in devices.items():
+        for device in names:
+            if (way := (backend, device)) not in told:
+                best = best_trial(t for t in trials if (t.backend, t.device) == way)
+                yield _tried(f"{backend} device", "", way, best)
+
+
+def _blocked(one: Accelerator) -> Check:
+    step = one.remedy
+    if one.closed is not None:
+        group = _group(one.closed)
+        step = f"add this user to the group {group}"
+        if group == "root":  # no group has been granted access
+            whose = "libedgetpu's" if one.backend == "coral" else "the driver's"
+            step = f"install {whose} udev rule and join the group that it grants access to"
+    detail = f"{one.where}: {one.obstacle}"
+    if one.ways and one.closed is None:
+        detail += f", so {':'.join(one.ways[0])} cannot run"
+    return Check(one.name, "limited", detail, step, level="present")
+
+
+def _tried(name: str, where: str, way: tuple[str, str], trial: VerifyResult | None) -> Check:
+    """Reports *trial*, the test inference on the backend and device in *way*."""
+    device = ":".join(way)
+    if trial is None:
+        detail = f"{where}{device} is not tested: no installed model has a variant for it"
+        step = (
+            f"add a model with variants for {way[0]} and for the CPU (edgesdk models add FILE), "
+            "then run edgesdk models verify NAME or edgesdk doctor"
+        )
+        return Check(name, "limited", detail, step, level="loads")
+    if trial.outcome == "unavailable":
+        detail = f"{where}{device}: {trial.detail}"
+        if not where:  # only the runtime lists it, and it may not exist
+            return Check(name, "missing", detail)
+        return Check(name, "broken", detail, level="present")
+    failure = f"{device}: {trial.file}: {trial.detail}"
+    if trial.outcome == "disagrees":
+        step = "nodes do not run this model on it; if the model is converted correctly, run "
+        step += "edgesdk doctor --report, and attach its file to a bug report"
+        return Check(name, "broken", failure, step, level="ran")
+    if trial.outcome not in _HAS_RUN:
+        step = "unless a remedy is named above, check its power and that no other program uses it"
+        return Check(name, "broken", failure, step, level="loads")
+    took = "" if trial.milliseconds is None else f" in {trial.milliseconds:.1f} ms"
+    ran = f"{where}{device} runs {trial.file}{took}"
+    if trial.outcome == "agrees":
+        return Check(name, "ok", f"{ran}, with the same result as the CPU", level="agrees")
+    detail = f"{ran}; agreement with the CPU is not confirmed"
+    step = f"{trial.detail or 'add a variant for the CPU'}, then run edgesdk models verify NAME"
+    return Check(name, "limited", detail, step, level="ran")
+
+
+def _group(node: Path) -> str:
+    """Returns the group that *node* belongs to."""
+    import grp
+
+    try:
+        return grp.getgrgid(node.stat().st_gid).gr_name
+    except (KeyError, OSError):
+        return "root"

@@ -1,0 +1,137 @@
+"""Turns a node's counters into time series of the last hour. Pure: time is an argument."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable, Mapping
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from edgesdk.support.snapshot import HistogramView, NodeSnapshot, PeerView
+
+STEP_S = 5
+SAMPLES = 3600 // STEP_S
+_RECENT_SAMPLES = 60 // STEP_S
+
+Series = Annotated[list[float | None], msgspec.Meta(max_length=SAMPLES)]
+Counters = dict[tuple[str, Hashable], float]
+"""Cumulative counts by quantity and source."""
+
+
+class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
+    """A camera's state. *reason* explains why it is not streaming."""
+
+    name: str
+    title: str = ""
+    state: str
+    reason: str = ""
+    fps: float = 0.0
+
+
+class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
+    """The last hour of a node.
+
+    Each series has one value per :data:`STEP_S` seconds and ends now, so the nodes' clocks need not
+    agree. None means not measured. A request of an NVR counts as a frame.
+
+    Attributes:
+        throughput: Frames analysed per second, summed over applications.
+        latency_ms: Their mean time from capture to result.
+        dropped: Frames per second that were dropped or failed.
+        executed: Inference requests per second that ran on this node, its peers' included.
+        offloaded: Frame groups per second sent to each peer in the last minute.
+        peers: What became of the offers to each peer since the node started.
+    """
+
+    node: str = ""
+    throughput: Series = []
+    latency_ms: Series = []
+    dropped: Series = []
+    executed: Series = []
+    offloaded: dict[str, float] = {}
+    cameras: list[CameraActivity] = []
+    peers: list[PeerView] = []
+
+
+class _Sample(NamedTuple):
+    throughput: float | None = None
+    latency_ms: float | None = None
+    dropped: float | None = None
+    executed: float | None = None
+
+
+def counters_of(
+    now: NodeSnapshot, sent: Mapping[str, int], pool_latency: HistogramView | None
+) -> Counters:
+    """Extracts what :class:`ActivityLog` records.
+
+    sent: the frame groups offloaded to each peer.
+    pool_latency: the response times of the detector pool, if this node serves it.
+    """
+    found: Counters = {("sent", peer): count for peer, count in sent.items()}
+    found["executed", ""] = now.placed.executed
+    for app, summary in now.applications.items():
+        for camera, one in summary.cameras.items():
+            found["done", (app, camera)] = one.frames.ok + one.frames.late
+            found["dropped", (app, camera)] = one.frames.dropped + one.frames.failed
+    latency: dict[Hashable, HistogramView] = dict(now.latency.items())
+    if pool_latency is not None and now.pool is not None:
+        latency["pool"] = pool_latency
+        found["done", "pool"] = sum(pool_latency.counts)
+        found["dropped", "pool"] = sum(now.pool.nothing.values())
+    for source, histogram in latency.items():
+        found["timed", source], found["seconds", source] = sum(histogram.counts), histogram.sum
+    return found
+
+
+class ActivityLog:
+    """Holds the rates of the last hour in memory. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._samples: deque[_Sample] = deque(maxlen=SAMPLES)
+        self._sent: deque[dict[str, float]] = deque(maxlen=_RECENT_SAMPLES)
+        self._previous: tuple[float, Counters] | None = None
+
+    def add(self, now_s: float, counters: Counters) -> None:
+        """Records the *counters* at the monotonic time *now_s*; call it every :data:`STEP_S`."""
+        previous, self._previous = self._previous, (now_s, counters)
+        if previous is None or now_s <= previous[0]:
+            return
+        seconds = now_s - previous[0]
+        totals = dict.fromkeys(("done", "dropped", "executed", "timed", "seconds"), 0.0)
+        sent = {}
+        for key, count in counters.items():
+            before = previous[1].get(key, 0)
+            rate = (count - before if count >= before else count) / seconds  # a stream restarted
+            if key[0] == "sent":
+                sent[str(key[1])] = rate
+            else:
+                totals[key[0]] += rate
+        latency = round(1000 * totals["seconds"] / totals["timed"], 1) if totals["timed"] else None
+        done, dropped, executed = (round(totals[k], 2) for k in ("done", "dropped", "executed"))
+        self._samples.extend([_Sample()] * min(SAMPLES, round(seconds / STEP_S) - 1))
+        self._samples.append(_Sample(done, latency, dropped, executed))
+        self._sent.append(sent)
+
+    def report(self, now: NodeSnapshot) -> NodeActivity:
+        """Returns the series, with the cameras of *now*."""
+        peers = sorted({peer for sent in self._sent for peer, rate in sent.items() if rate})
+        return NodeActivity(
+            node=now.name,
+            throughput=[sample.throughput for sample in self._samples],
+            latency_ms=[sample.latency_ms for sample in self._samples],
+            dropped=[sample.dropped for sample in self._samples],
+            executed=[sample.executed for sample in self._samples],
+            offloaded={
+                peer: round(sum(sent.get(peer, 0) for sent in self._sent) / len(self._sent), 2)
+                for peer in peers
+            },
+            cameras=[
+                CameraActivity(
+                    name=name, title=c.title, state=c.state, reason=c.reason or "", fps=c.fps
+                )
+                for name, c in now.cameras.items()
+            ],
+            peers=[] if now.membership is None else list(now.membership.peers),
+        )

@@ -1,0 +1,312 @@
+"""Tests the connection to a camera step by step."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from edgesdk.support.records import Check, CheckState
+
+if TYPE_CHECKING:
+    from edgesdk.capture import Source
+    from edgesdk.capture.frames import Reader
+    from edgesdk.capture.onvif import OnvifCamera
+
+LOOK_SECONDS = 5.0
+TRY_SECONDS = "2s"
+# Main stream paths by manufacturer.
+ADDRESSES = {
+    "rtsp": {
+        "Hikvision, Annke, EZVIZ": "/Streaming/Channels/101",
+        "Dahua, Amcrest, Imou": "/cam/realmonitor?channel=1&subtype=0",
+        "Reolink": "/h264Preview_01_main",
+        "TP-Link Tapo, VIGI": "/stream1",
+        "Axis": "/axis-media/media.amp",
+        "Uniview": "/media/video1",
+        "Hanwha, Samsung": "/profile2/media.smp",
+        "Foscam": "/videoMain",
+        "Vivotek, D-Link": "/live.sdp",
+        "no-name cameras": "/11",
+        "others": "/live",
+    },
+    "http": {
+        "Hikvision": "/ISAPI/Streaming/channels/101/picture",
+        "Dahua, Amcrest": "/cgi-bin/snapshot.cgi",
+        "Axis": "/axis-cgi/mjpg/video.cgi",
+        "ESP32-CAM": ":81/stream",
+        "IP Webcam for Android": "/video",
+        "others": "/video.mjpg",
+    },
+}
+
+
+# Common ports by URL scheme.
+PORTS = {
+    "rtsp": (554, 8554, 10554),
+    "rtsps": (322, 443),
+    "http": (80, 8080, 81),
+    "https": (443, 8443),
+}
+
+
+class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of ``edgesdk doctor URI --json``.
+
+    addresses: suggested URLs, without credentials.
+    working: the suggestions that delivered a frame.
+    """
+
+    schema: Literal[1] = 1
+    command: Literal["doctor"] = "doctor"
+    camera: str
+    ready: bool
+    steps: list[Check]
+    working: list[str] = []
+    addresses: dict[str, str] = {}
+
+
+def diagnose_camera(uri: str) -> CameraDoctorDocument:
+    """Returns the result of each connection step. Raises UsageError for an invalid source."""
+    from edgesdk.capture import parse_source
+
+    return _Examination(parse_source(uri)).run()
+
+
+class _Examination:
+    def __init__(self, source: Source) -> None:
+        from edgesdk.capture import Kind
+
+        self._source = source
+        self._network = source.kind in (Kind.RTSP, Kind.HTTP)
+        self._steps: list[Check] = []
+        self._other_path = True  # whether a different URL path could help
+
+    def run(self) -> CameraDoctorDocument:
+        """Takes the steps in order, up to the first that fails."""
+        ready = (not self._network or self._connect()) and self._look(self._source)
+        working: list[str] = []
+        addresses: dict[str, str] = {}
+        if self._network and not ready:
+            onvif = self._ask_onvif()
+            if self._failed("stream") and self._other_path:
+                addresses = self._suggestions(onvif)
+                working = [address for address in addresses.values() if self._answers(address)]
+        return CameraDoctorDocument(
+            camera=self._source.redacted,
+            ready=ready,
+            steps=self._steps,
+            working=working,
+            addresses=addresses,
+        )
+
+    def _step(self, name: str, state: CheckState, detail: str, next_step: str = "") -> bool:
+        self._steps.append(Check(name, state, detail, next_step))
+        return state == "ok"
+
+    def _failed(self, name: str) -> bool:
+        return any(step.name == name and step.state == "broken" for step in self._steps)
+
+    def _connect(self) -> bool:
+        """Resolves the host and connects to the port."""
+        from edgesdk.support.redaction import split_url
+
+        parts = split_url(self._source.location)
+        usual = {"rtsp": 554, "rtsps": 322, "http": 80, "https": 443}[parts.scheme]
+        host, port = parts.hostname or "", parts.port or usual
+        try:
+            address = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
+        except OSError as error:
+            advice = "use the camera's IP address, which its app or your router shows"
+            return self._step("name", "broken", f"{host}: {error.strerror}", advice)
+        if address != host:
+            self._step("name", "ok", f"{host} is {address}")
+        try:
+            socket.create_connection((host, port), self._source.timeout).close()
+        except ConnectionRefusedError:
+            detail = f"{host} answers, but nothing listens on port {port}"
+            protocol = parts.scheme.upper()
+            advice = f"enable {protocol} in the camera's settings, and check its port there"
+            if there := [str(other) for other in PORTS[parts.scheme] if _listens(host, other)]:
+                advice = f"try port {' or '.join(there)}, which is open; or {advice}"
+            return self._step("connection", "broken", detail, advice)
+        except OSError as error:
+            said = error.strerror or f"no answer within {self._source.timeout:g} s"
+            advice = (
+                "check that the camera is on, in this network and not behind a firewall: ping "
+                + host
+            )
+            return self._step("connection", "broken", f"{host}, port {port}: {said}", advice)
+        self._step("connection", "ok", f"port {port} is open")
+        return not parts.scheme.endswith("s") or self._secure(host, port)
+
+    def _secure(self, host: str, port: int) -> bool:
+        """Makes the TLS handshake; FFmpeg checks no certificate for rtsps."""
+        context = ssl.create_default_context()
+        if not self._source.verify or self._source.location.startswith("rtsps"):
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        try:
+            with (
+                socket.create_connection((host, port), self._source.timeout) as plain,
+                context.wrap_socket(plain, server_hostname=host) as secure,
+            ):
+                return self._step("tls", "ok", str(secure.version()))
+        except ssl.SSLCertVerificationError as error:
+            detail = f"its certificate is not trusted ({error.verify_message})"
+            advice = "this is common for cameras: add edge.verify=0 to the URL, after a '?' or '&'"
+            return self._step("tls", "broken", detail, advice)
+        except OSError as error:
+            scheme = self._source.location.partition("s://")[0]
+            said = (
+                str(getattr(error, "reason", None) or "connection closed").lower().replace("_", " ")
+            )
+            detail = f"the TLS handshake on port {port} failed ({said})"
+            return self._step("tls", "broken", detail, f"try {scheme}:// instead")
+
+    def _look(self, source: Source) -> bool:
+        """Authenticates, opens the stream and reads frames for a few seconds."""
+        from edgesdk.capture import Kind
+        from edgesdk.capture.frames import CameraRefusal, Silent
+        from edgesdk.capture.worker import open_reader
+        from edgesdk.errors import CaptureError
+
+        def words(error: Exception) -> str:
+            return source.conceal(str(error)).removeprefix(f"{source.redacted}: ")
+
+        reader: Reader | None = None
+        try:
+            reader = open_reader(source, time.sleep)
+            return self._watch(reader)
+        except CameraRefusal as error:
+            said = words(error)
+            if error.status in (401, 403):
+                advice = (
+                    "many cameras have a separate user for RTSP and ONVIF, set up in their app; "
+                    "some lock the account after several failed attempts: wait a few minutes"
+                )
+                if "@" not in source.redacted:
+                    advice = "add the credentials before the host: //USER:PASSWORD@HOST"
+                return self._step("login", "broken", said, advice)
+            if self._network:
+                self._step("login", "ok", "accepted, or not required")
+            if error.status == 453 or error.status >= 500:
+                advice = "close other programs that stream from this camera, or restart it"
+                return self._step("pictures", "broken", said, advice)
+            advice = "the path after the host is wrong: try the addresses below"
+            if error.status == 461:
+                other = "udp" if source.transport == "tcp" else "tcp"
+                advice = f"add edge.transport={other} to the URL, after a '?' or '&'"
+                self._other_path = False
+            return self._step("stream", "broken", said, advice)
+        except Silent as error:
+            advice = "the camera may have too many viewers: close other programs, or restart it"
+            if source.kind is Kind.RTSP and source.transport == "tcp":
+                advice += "; some cameras send over UDP only: add edge.transport=udp"
+            return self._step("pictures", "broken", words(error), advice)
+        except CaptureError as error:
+            advice = "check whether another program (VLC, ffplay) can play this URL"
+            if "a codec" in str(error):
+                advice = "choose H.264 or H.265 in the camera's settings"
+            elif "'text/html'" in str(error):
+                advice = "this is a web page; the stream has another path: see below"
+            elif "answer in RTSP" in str(error):
+                self._other_path = False
+                advice = (
+                    "try another port: RTSP normally uses 554, or the port in the camera's settings"
+                )
+            elif not self._network:
+                advice = ""
+            return self._step("stream", "broken", words(error), advice)
+        finally:
+            if reader is not None:
+                reader.close()
+
+    def _watch(self, reader: Reader) -> bool:
+        began, count, size = time.monotonic(), 0, ""
+        for picture in reader:
+            count, size = count + 1, f"{picture.width}x{picture.height}"
+            if time.monotonic() - began > LOOK_SECONDS:
+                break
+        seconds = max(time.monotonic() - began, 0.001)
+        if self._network:
+            self._step("login", "ok", "accepted, or not required")
+        self._step("stream", "ok", f"{reader.codec}, {size}")
+        damaged = reader.damaged
+        detail = f"{count} in {seconds:.1f} s, {damaged} damaged"
+        if damaged > count // 20:
+            advice = (
+                "the network is losing data: use a cable, or lower the bit rate in the camera's "
+                "settings"
+            )
+            self._step("pictures", "limited", detail, advice)
+            return count > 0
+        return self._step("pictures", "ok" if count else "broken", detail)
+
+    def _ask_onvif(self) -> OnvifCamera | None:
+        from edgesdk.capture.onvif import ask_onvif
+
+        # Repeating a wrong password could lock the account.
+        if self._failed("name") or self._failed("login"):
+            return None
+        found = ask_onvif(self._source.location)
+        if found is None:
+            self._step("onvif", "missing", "the camera does not support ONVIF, or it is disabled")
+            return None
+        what = " ".join(filter(None, (found.make, found.model))) or "a camera"
+        if found.problem:
+            self._step("onvif", "limited", f"{what}: {self._source.conceal(found.problem)}")
+        else:
+            self._step("onvif", "ok", f"{what} reports {len(found.streams)} streams")
+        return found
+
+    def _suggestions(self, onvif: OnvifCamera | None) -> dict[str, str]:
+        """Lists URLs to try: those that the camera reports, or else the manufacturers' defaults."""
+        from edgesdk.support.redaction import split_url
+
+        if onvif is not None and onvif.streams:
+            return {
+                f"{stream.name} ({stream.codec}, {stream.width}x{stream.height})": stream.uri
+                for stream in onvif.streams
+            }
+        parts = split_url(self._source.location)
+        place = parts.netloc.rpartition("@")[2]
+        known = ADDRESSES["rtsp" if parts.scheme.startswith("rtsp") else "http"]
+        make = onvif.make if onvif is not None else ""
+        made = {makes: path for makes, path in known.items() if make and make in makes}
+        return {
+            makes: f"{parts.scheme}://{parts.hostname if path[0] == ':' else place}{path}"
+            for makes, path in (made or known).items()
+        }
+
+    def _answers(self, address: str) -> bool:
+        """Returns whether *address* delivers a frame with the user's credentials."""
+        from edgesdk.capture import parse_source
+        from edgesdk.capture.worker import open_reader
+        from edgesdk.errors import EdgeError
+        from edgesdk.support.redaction import split_url
+
+        user, at, _ = split_url(self._source.location).netloc.rpartition("@")
+        scheme, _, rest = address.partition("://")
+        mark = "&" if "?" in rest else "?"
+        try:
+            source = parse_source(f"{scheme}://{user}{at}{rest}{mark}edge.timeout={TRY_SECONDS}")
+            reader = open_reader(source, time.sleep)
+        except EdgeError:
+            return False
+        try:
+            return next(iter(reader), None) is not None
+        except EdgeError:
+            return False
+        finally:
+            reader.close()
+
+
+def _listens(host: str, port: int) -> bool:
+    try:
+        socket.create_connection((host, port), 0.5).close()
+    except OSError:
+        return False
+    return True

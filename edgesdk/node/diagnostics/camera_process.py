@@ -1,0 +1,86 @@
+"""Runs the camera test of ``edgesdk doctor`` for a running node.
+
+The test decodes whatever the camera sends, so it runs in a process of its own, as capture does.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import msgspec
+
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
+from edgesdk.support.child import Child, ChildFailure
+
+_TIMEOUT_S = 120
+_AT_ONCE = 2
+# Repeated attempts with a wrong password make many cameras lock the account.
+_REUSE_S = 15.0
+
+
+class CameraDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a camera's latest test. All fields are empty before the first."""
+
+    running: bool = False
+    report: CameraDoctorDocument | None = None
+    error: str = ""
+
+
+class CameraDiagnoses:
+    """Runs tests in the background, and remembers each camera's latest. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._latest: dict[str, tuple[str, float, CameraDiagnosis]] = {}
+        self._processes: dict[str, Child] = {}
+
+    def state(self, camera: str, uri: str) -> CameraDiagnosis:
+        """Returns the latest test of *camera*, unless it was made with another *uri*."""
+        tested, _, found = self._latest.get(camera, ("", 0.0, CameraDiagnosis()))
+        return found if tested == uri else CameraDiagnosis()
+
+    def start(self, camera: str, uri: str) -> None:
+        """Starts a test, unless one is running or has just ended. Raises UsageError."""
+        with self._lock:
+            tested, ended, _ = self._latest.get(camera, ("", 0.0, None))
+            if camera in self._processes or (tested == uri and time.monotonic() - ended < _REUSE_S):
+                return
+            if len(self._processes) >= _AT_ONCE:
+                busy = " and ".join(self._processes)
+                raise UsageError(f"the cameras {busy} are being tested; try again in a minute")
+            try:
+                process = self._processes[camera] = Child(f"{__name__}:_diagnose")
+            except OSError as error:
+                raise UsageError(f"the test cannot be started: {error.strerror}") from None
+            self._latest[camera] = uri, 0.0, CameraDiagnosis(running=True)
+        arguments = camera, uri, process
+        threading.Thread(target=self._wait, args=arguments, name="diagnosis", daemon=True).start()
+
+    def close(self) -> None:
+        """Ends the running tests."""
+        with self._lock:
+            for process in self._processes.values():
+                process.kill()
+
+    def _wait(self, camera: str, uri: str, process: Child) -> None:
+        try:
+            reply = process.call(msgspec.json.encode(uri), _TIMEOUT_S)
+            found = msgspec.json.decode(reply, type=CameraDiagnosis)
+        except ChildFailure:  # its message is not shown: FFmpeg's may contain the password
+            found = CameraDiagnosis(
+                error="the test did not finish; on the camera's node, run: edgesdk doctor URI"
+            )
+        with self._lock:
+            self._latest[camera] = uri, time.monotonic(), found
+            del self._processes[camera]
+
+
+def _diagnose(request: bytes) -> bytes:
+    try:
+        uri = msgspec.json.decode(request, type=str)
+        found = CameraDiagnosis(report=diagnose_camera(uri))
+    except EdgeError as error:
+        found = CameraDiagnosis(error=str(error))
+    return msgspec.json.encode(found)

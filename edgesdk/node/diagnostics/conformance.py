@@ -1,0 +1,189 @@
+"""Checks the rules of the backend protocol on this machine's devices, for ``doctor --report``.
+
+These are the checks of :mod:`edgesdk.testing.conformance` that hold for any model, so they also run
+on an accelerator for which no model can be generated. They need neither pytest nor ``onnx``.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from edgesdk.errors import EdgeError, InputMismatch, UsageError
+from edgesdk.inference import Backend, LoadOptions, ModelFile, Session, Tensors, open_session
+from edgesdk.inference.artifacts import ArtifactCache
+from edgesdk.inference.selftest import TOLERANCE, SelfTest, self_test_of
+from edgesdk.inference.session import rows_agree, samples
+from edgesdk.node.diagnostics.trials import installed_for
+
+_SUSTAINED = 100
+_PATIENCE_S = 60
+
+
+class _Violation(Exception):
+    """A rule does not hold."""
+
+
+def check_conformance(backend: Backend, device: str, cache: Path) -> dict[str, Any]:
+    """Returns the ``outcome`` (``passed``, ``failed`` or ``not tested``) and each of the ``checks``
+    for *device*. The model is its self-test, or else one from the model cache *cache*.
+    """
+    found = {"backend": backend.name, "device": device}
+    test = self_test_of(backend, device)
+    if test is not None:
+        with test.file() as model:
+            return found | _Suite(backend, device, model, test).run()
+    for _, model in installed_for(backend, device, cache):
+        return found | _Suite(backend, device, model, None).run()
+    detail = "no installed model has a variant for it: run edgesdk models add FILE"
+    return found | {"model": "", "outcome": "not tested", "detail": detail, "checks": []}
+
+
+class _Suite:
+    """Runs the checks in order on one session. Each raises an exception if its rule is violated."""
+
+    session: Session
+
+    def __init__(self, backend: Backend, device: str, model: ModelFile, test: SelfTest | None):
+        self._backend, self._device, self._model, self._test = backend, device, model, test
+        self._options = LoadOptions(threads=1, batches=(1, 2, 4))
+        self._inputs: list[Tensors] = []
+        self._outputs: list[Tensors] = []
+
+    def run(self) -> dict[str, Any]:
+        rules = [
+            *([self.outputs_match_the_cpu] if self._test else []),
+            self.outputs_match_the_description,
+            self.outputs_are_not_overwritten,
+            self.batches_match_single_inferences,
+            self.invalid_inputs_are_refused,
+            self.submitted_inferences_get_their_own_outputs,
+            self.threads_get_their_own_outputs,
+            self.results_are_stable_under_load,
+            self.a_truncated_file_is_refused,
+            self.unloading_ends_the_session,
+            self.the_model_loads_again,
+        ]
+        with tempfile.TemporaryDirectory(prefix="edgesdk-") as self._folder:
+            # With a store, a model that takes minutes to compile is compiled once.
+            self._options = replace(self._options, store=ArtifactCache(self._folder))
+            checks = [_checked(self.the_model_loads_and_runs)]
+            try:
+                checks += map(_checked, rules if checks[0]["passed"] else ())
+            finally:
+                if hasattr(self, "session"):
+                    self.session.unload()
+        failed = [check for check in checks if not check["passed"]]
+        return {
+            "model": self._model.path.name,
+            "outcome": "failed" if failed else "passed",
+            "detail": "; ".join(f"{check['name']}: {check['detail']}" for check in failed[:1]),
+            "description": self.session.describe() if checks[0]["passed"] else None,
+            "checks": checks,
+        }
+
+    def the_model_loads_and_runs(self) -> None:
+        self.session = self._open(self._model)
+        self._inputs = samples(self.session.describe().inputs, 4)
+        for inputs in self._inputs:
+            self._outputs.append({k: v.copy() for k, v in self.session.infer(inputs).items()})
+
+    def outputs_match_the_cpu(self) -> None:
+        assert self._test is not None
+        difference = self._test.difference(self.session)
+        _require(difference <= TOLERANCE, f"they differ by {difference:.2g} of the range")
+
+    def outputs_match_the_description(self) -> None:
+        for spec in self.session.describe().outputs:
+            found = self._outputs[0][spec.name]
+            sizes = zip(spec.shape, found.shape, strict=True)
+            fits = found.dtype == spec.dtype and all(want in (None, n) for want, n in sizes)
+            _require(fits, f"{spec.name!r} is {found.dtype} {list(found.shape)}")
+            _require(bool(np.isfinite(found).all()), f"{spec.name!r} is not finite")
+
+    def outputs_are_not_overwritten(self) -> None:
+        first = self.session.infer(self._inputs[0])
+        kept = {name: array.copy() for name, array in first.items()}
+        self.session.infer(self._inputs[1])
+        _require(all(np.array_equal(first[k], kept[k]) for k in kept), "a later call changed them")
+
+    def batches_match_single_inferences(self) -> None:
+        spec, run = self.session.describe(), self.session.infer
+        for size in spec.batches[1:]:
+            _require(rows_agree(spec.inputs, run, run, size), f"a batch of {size} differs")
+
+    def invalid_inputs_are_refused(self) -> None:
+        wrong_type = {k: v.astype(np.complex64) for k, v in self._inputs[0].items()}
+        wrong_shape = {k: v[np.newaxis] for k, v in self._inputs[0].items()}
+        for inputs in (wrong_type, wrong_shape):
+            _refuses(InputMismatch, self.session.infer, inputs)
+
+    def submitted_inferences_get_their_own_outputs(self) -> None:
+        tickets = [self.session.submit(inputs) for inputs in self._inputs]
+        self._expect([ticket.result(_PATIENCE_S) for ticket in tickets])
+
+    def threads_get_their_own_outputs(self) -> None:
+        with ThreadPoolExecutor(len(self._inputs)) as threads:
+            self._expect(list(threads.map(self.session.infer, self._inputs)))
+
+    def results_are_stable_under_load(self) -> None:
+        for _ in range(_SUSTAINED // len(self._inputs)):
+            self._expect([self.session.infer(inputs) for inputs in self._inputs])
+
+    def a_truncated_file_is_refused(self) -> None:
+        path = Path(self._folder, f"truncated{self._model.path.suffix}")
+        with self._model.path.open("rb") as file:
+            path.write_bytes(file.read(3))
+        model = replace(self._model, path=path, sha256="")
+        _refuses(EdgeError, lambda: self._open(model).unload())
+
+    def unloading_ends_the_session(self) -> None:
+        self.session.unload()
+        self.session.unload()
+        _refuses(UsageError, self.session.infer, self._inputs[0])
+
+    def the_model_loads_again(self) -> None:
+        self.session = self._open(self._model)
+        self._expect([self.session.infer(inputs) for inputs in self._inputs])
+
+    def _open(self, model: ModelFile) -> Session:
+        return open_session(self._backend, model, self._device, self._options)
+
+    def _expect(self, results: list[Tensors]) -> None:
+        """Requires the outputs that the same inputs gave at first."""
+        for found, expected in zip(results, self._outputs, strict=True):
+            for name, array in expected.items():
+                margin = 1e-3 * float(np.abs(array.astype(np.float64)).max(initial=0))
+                same = found[name].shape == array.shape and np.allclose(
+                    found[name], array, 0, margin
+                )
+                _require(same, f"{name!r} differs from its first result for the same input")
+
+
+def _checked(rule: Callable[[], None]) -> dict[str, Any]:
+    found = {"name": rule.__name__.replace("_", " "), "passed": True, "detail": ""}
+    try:
+        rule()
+    except Exception as error:  # a faulty adapter may raise anything
+        text = str(error) if isinstance(error, _Violation) else f"{type(error).__name__}: {error}"
+        found |= {"passed": False, "detail": text, "log": getattr(error, "detail", "")}
+    return found
+
+
+def _require(holds: bool, otherwise: str) -> None:
+    if not holds:
+        raise _Violation(otherwise)
+
+
+def _refuses(kind: type[Exception], call: Callable[..., object], *arguments: object) -> None:
+    try:
+        call(*arguments)
+    except kind:
+        return
+    raise _Violation(f"it raised no {kind.__name__}")

@@ -1,0 +1,127 @@
+"""Runs all checks of this machine: backends, accelerators and the system."""
+
+from __future__ import annotations
+
+import platform
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from edgesdk.errors import EdgeError
+from edgesdk.inference import discover, get_backend
+from edgesdk.inference.discovery import BackendEntry
+from edgesdk.inference.host import cores, processor
+from edgesdk.node.diagnostics.accelerators import check_accelerators, try_devices
+from edgesdk.node.diagnostics.conformance import check_conformance
+from edgesdk.node.diagnostics.system import check_machine, interpreter
+from edgesdk.support.records import Check, CheckState
+
+
+def examine(*, conformance: bool = False) -> dict[str, Any]:
+    """Runs all checks, which imports every inference runtime. Never raises EdgeError.
+
+    With *conformance*, the conformance checks run on every device as well.
+    """
+    from edgesdk import __version__
+    from edgesdk.config import NodeConfig
+    from edgesdk.runtime.node_spec import cache_directory
+
+    findings = check_machine()
+    backends: list[dict[str, Any]] = []
+    try:
+        backends += map(_describe, discover())
+    except EdgeError as error:
+        step = "uninstall one of the two"
+        findings.append(Check("backends", "broken", str(error), step, area="extras"))
+    working = any(backend["available"] for backend in backends)
+    devices = {b["name"]: [d.name for d in b["devices"] if d.kind != "cpu"] for b in backends}
+    cache = cache_directory(NodeConfig())
+    trials = try_devices(devices, cache)
+    away = {b["name"]: f"{b['detail']}; next: {b['next_step']}" for b in backends if b["reason"]}
+    agreeing = {(t.backend, t.device) for t in trials if t.outcome == "agrees"}
+    located = [(d.pci, (b["name"], d.name)) for b in backends for d in b["devices"] if d.pci]
+    places = dict(sorted(located, key=lambda one: one[1] in agreeing))
+    found = check_accelerators(Path("/"), away, devices, trials, places=places)
+    findings += [msgspec.structs.replace(one, area="accelerators") for one in found]
+    vital = any(f.area in ("core", "capture") and f.state == "broken" for f in findings)
+    kept = ("backend", "device", "outcome", "detail", "milliseconds", "difference", "precision")
+    document = {
+        "schema": 1,
+        "command": "doctor",
+        "edgesdk": __version__,
+        "python": interpreter(),
+        "system": platform.platform(),
+        "numpy": np.__version__,
+        "processor": processor(),
+        "cores": cores(),
+        "ready": working and not vital,  # a model can run on frames here
+        "backends": backends,
+        "findings": findings,
+        "trials": [{"model": t.file, **{k: getattr(t, k) for k in kept}} for t in trials],
+    }
+    if conformance:
+        document["conformance"] = [
+            check_conformance(get_backend(backend["name"]), device.name, cache)
+            for backend in backends
+            for device in backend["devices"]
+        ]
+    return document
+
+
+def backend_checks(document: dict[str, Any]) -> list[Check]:
+    """Returns one check for each backend in *document*, a result of :func:`examine`.
+
+    It is ``ok`` if a device gave a correct result: a CPU in the probe, or another one in a trial.
+    """
+    agreeing = {(t["backend"], t["device"]) for t in document["trials"] if t["outcome"] == "agrees"}
+    checks = []
+    for backend in document["backends"]:
+        name, detail, step = backend["name"], backend["detail"], backend["next_step"]
+        versions = [f"{part} {version}" for part, version in backend["versions"].items()]
+        together = ", ".join(versions) if len(versions) > 1 else ""
+        works = [d for d in backend["devices"] if d.kind == "cpu" or (name, d.name) in agreeing]
+        others = ", ".join(d.name for d in backend["devices"] if d not in works)
+        state: CheckState = "ok" if works else "limited" if others else "missing"
+        if backend["devices"]:
+            detail = together or backend["version"]
+            detail += " on " * bool(works) + ", ".join(f"{d.name} ({d.full_name})" for d in works)
+            detail += f"; unconfirmed, see accelerators: {others}" * bool(others)
+            step = backend["warning"] if others else ""
+        else:
+            detail = f"{together}: " * bool(together) + (detail or "no device found")
+        checks.append(Check(name, state, detail, step))
+    return checks
+
+
+def conformance_checks(document: dict[str, Any]) -> list[Check]:
+    """Returns one check for each device that :func:`examine` ran the conformance checks on."""
+    checks = []
+    for one in document.get("conformance", ()):
+        name, count = f"{one['backend']}:{one['device']}", len(one["checks"])
+        if one["outcome"] != "passed":
+            state: CheckState = "broken" if one["checks"] else "limited"
+            checks.append(Check(name, state, f"{one['outcome']}: {one['detail']}"))
+            continue
+        # Consistent results may still be wrong ones.
+        is_right = any("the cpu" in check["name"] for check in one["checks"]) or any(
+            (t["backend"], t["device"], t["outcome"]) == (one["backend"], one["device"], "agrees")
+            for t in document["trials"]
+        )
+        detail = f"{count} checks passed with {one['model']}"
+        detail += "" if is_right else "; agreement with the CPU is not confirmed"
+        checks.append(Check(name, "ok" if is_right else "limited", detail))
+    return checks
+
+
+def _describe(entry: BackendEntry) -> dict[str, Any]:
+    """Describes a backend, its devices, and why it is not available."""
+    found = {"name": entry.name, "origin": entry.origin, **asdict(entry.probe()), "devices": []}
+    if found["available"] and entry.backend is not None:
+        try:
+            found["devices"] = list(entry.backend.devices())
+        except Exception as error:
+            found |= {"detail": f"its devices cannot be listed: {error}", "reason": "driver"}
+    return found

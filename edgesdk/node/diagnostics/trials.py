@@ -1,0 +1,74 @@
+"""Runs a test inference on each accelerator, and compares its result with the CPU's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgesdk.errors import EdgeError
+from edgesdk.inference import Backend, ModelFile, get_backend
+from edgesdk.inference.selftest import run_self_test
+
+if TYPE_CHECKING:
+    from edgesdk.models.card import ModelCard
+    from edgesdk.models.validation.verify import VerifyResult
+
+# The number of installed models to try on a device before giving up on a comparison.
+_MODELS = 3
+_BY_EVIDENCE = ("agrees", "disagrees", "runs", "failed", "unavailable", "absent")
+
+
+def try_devices(devices: Mapping[str, Sequence[str]], cache: Path) -> list[VerifyResult]:
+    """Tests each of *devices* (by backend) with its self-test, or else with the models that are
+    installed in the model cache *cache*. A device without any suitable model has no result.
+    """
+    trials: list[VerifyResult] = []
+    for name, mine in devices.items():
+        for device in mine:
+            trials += _try(get_backend(name), device, cache)
+    return trials
+
+
+def best_trial(trials: Iterable[VerifyResult]) -> VerifyResult | None:
+    """Returns the one of *trials* that got furthest."""
+    return min(trials, key=lambda trial: _BY_EVIDENCE.index(trial.outcome), default=None)
+
+
+def installed_for(
+    backend: Backend, device: str, cache: Path
+) -> Iterator[tuple[ModelCard, ModelFile]]:
+    """Yields each installed model that has a file for *device*, with that file. Those with more
+    variants come first, since they are more likely to have one for the CPU.
+    """
+    from edgesdk.models import ModelRegistry
+
+    able = {backend.name, *getattr(backend, "runs_variants_of", ())}
+    cards = [entry.card for entry in ModelRegistry(cache).list() if entry.card is not None]
+    for card in sorted(cards, key=lambda card: -len(card.variants)):
+        mine = (v for v in card.variants if able & set(v.backends) and card.is_present(v))
+        files = (file for file in map(card.model_file, mine) if backend.supports(file, device))
+        if (file := next(files, None)) is not None:
+            yield card, file
+
+
+def _try(backend: Backend, device: str, cache: Path) -> list[VerifyResult]:
+    from edgesdk.models.validation.verify import VerifyResult
+    from edgesdk.runtime.models.cpu_comparison import compare_with_cpu
+
+    if (result := run_self_test(backend, device)) is not None:
+        return [VerifyResult(backend=backend.name, device=device, **result._asdict())]
+    trials = []
+    try:
+        for card, file in installed_for(backend, device, cache):
+            trials.append(compare_with_cpu(card, file.path, backend, device))
+            if trials[-1].outcome == "agrees" or len(trials) == _MODELS:
+                break
+        # A backend may be able to find a mismatch of its libraries without any model.
+        if not trials and hasattr(backend, "check_runtime"):
+            backend.check_runtime(device)
+    except EdgeError as error:
+        trials.append(
+            VerifyResult("runtime check", backend.name, "failed", str(error), device=device)
+        )
+    return trials

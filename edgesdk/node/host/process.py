@@ -1,0 +1,234 @@
+"""Starts, finds and stops a node that runs as a subprocess in a folder of its own."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from edgesdk.config import Config, format_config
+from edgesdk.node.host.status import LIFELINE_VARIABLE, STATUS_VARIABLE
+from edgesdk.support.files import write_atomically
+
+_LOG_END = 4000
+_POLL_S = 0.02
+
+
+class _Identity(msgspec.Struct, frozen=True):
+    """Identifies one process for good: a pid is reused, but not with the same start time."""
+
+    pid: int
+    started: int
+    boot: str
+
+
+class _Status(msgspec.Struct, frozen=True):
+    pid: int
+    url: str | None = None
+
+
+class _Stat(NamedTuple):
+    parent: int
+    session: int
+    started: int
+
+
+class NodeProcess:
+    """Owns the ``edgesdk`` command that runs in *folder*. Not thread-safe.
+
+    The process has its own session, so Ctrl-C does not reach it and it can outlive its parent. A
+    new instance for the same folder adopts it. Only that process and its descendants are signalled.
+
+    Attributes:
+        config: The file that :meth:`configure` writes.
+        summary: Receives the standard output.
+        log: Receives the standard error.
+    """
+
+    def __init__(self, folder: Path, *, log: str = "log.txt") -> None:
+        self.folder = folder.absolute()
+        self.config = self.folder / "node.toml"
+        self.summary = self.folder / "summary.json"
+        self.log = self.folder / log
+        self._identity = self.folder / "process.json"
+        self._status = self.folder / "status.json"
+        self._child: subprocess.Popen[bytes] | None = None
+        self._terminated: int | None = None
+
+    def configure(self, config: Config) -> None:
+        """Writes the configuration, readable only by this user because it may hold passwords."""
+        write_atomically(self.config, format_config(config).encode(), mode=0o600)
+
+    def start(
+        self,
+        arguments: Sequence[str],
+        *,
+        outlives: bool = False,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """Runs ``edgesdk`` with *arguments*, replacing the previous log and summary.
+
+        outlives: keep running after this process exits. Raises OSError.
+        """
+        self._release()
+        self._identity.unlink(missing_ok=True)
+        self._status.unlink(missing_ok=True)
+        own = {STATUS_VARIABLE: str(self._status), LIFELINE_VARIABLE: "" if outlives else "1"}
+        with self.log.open("wb") as log, self.summary.open("wb") as out:
+            self._child = subprocess.Popen(
+                [sys.executable, "-m", "edgesdk", *arguments],
+                stdin=subprocess.DEVNULL if outlives else subprocess.PIPE,
+                stdout=out,
+                stderr=log,
+                cwd=self.folder,
+                start_new_session=True,
+                env={**os.environ, "NO_COLOR": "1", **own, **(environment or {})},
+            )
+        self._terminated = None
+        if stat := _stat(self._child.pid):
+            identity = _Identity(self._child.pid, stat.started, _boot())
+            with suppress(OSError):  # on a full disk, it is found by its command line
+                write_atomically(self._identity, msgspec.json.encode(identity))
+
+    @property
+    def pid(self) -> int | None:
+        """Returns the main process's pid; None if it is not running."""
+        if self._child is not None:
+            return self._child.pid if self._child.poll() is None else None
+        try:
+            known = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)
+        except (OSError, msgspec.DecodeError):
+            return self._unrecorded()
+        stat = _stat(known.pid)
+        return (
+            known.pid if stat and (stat.started, _boot()) == (known.started, known.boot) else None
+        )
+
+    @property
+    def exit_code(self) -> int | None:
+        """Returns the exit code, negative for a signal; None while it runs or if it was adopted."""
+        return None if self._child is None else self._child.poll()
+
+    @property
+    def url(self) -> str | None:
+        """Returns the address of the running node's web UI, once it has one."""
+        pid = self.pid
+        with suppress(OSError, msgspec.DecodeError):
+            status = msgspec.json.decode(self._status.read_bytes(), type=_Status)
+            return status.url if status.pid == pid else None
+        if pid is None or self._identity.exists():
+            return None
+        # A node of release 9540f5f writes no status file, and has only this line in its log.
+        words = self.log_end(4 * _LOG_END).partition("previews: ")[2].split()
+        return words[0] if words and words[0].startswith("http://127.0.0.1:") else None
+
+    def pids(self) -> list[int]:
+        """Returns the main process and then its descendants; nothing if it is not running."""
+        if (main := self.pid) is None:
+            return []
+        children: dict[int, list[int]] = {}
+        for pid, stat in _processes().items():
+            children.setdefault(stat.parent, []).append(pid)
+        found = [main]
+        for pid in found:
+            found += children.pop(pid, ())
+        return [main, *sorted(found[1:])]
+
+    def terminate(self) -> None:
+        """Asks the node to stop, once: a second SIGTERM would discard its last results."""
+        pid = self.pid
+        if pid is not None and pid != self._terminated:
+            self._terminated = pid
+            _signal(pid, signal.SIGTERM)
+            _signal(pid, signal.SIGCONT)  # a stopped process would not handle SIGTERM
+
+    def kill(self) -> None:
+        """Kills the node and its descendants."""
+        for pid in self.pids():
+            _signal(pid, signal.SIGKILL)
+
+    def log_end(self, most: int = _LOG_END) -> str:
+        """Returns the last *most* bytes of the log, which may contain camera addresses."""
+        with suppress(OSError), self.log.open("rb") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - most))
+            return log.read().decode(errors="replace")
+        return ""
+
+    def last_line(self) -> str:
+        """Returns the log's last line that is not empty, which usually names a fatal error."""
+        return self.log_end().strip().rpartition("\n")[2].strip()[:300]
+
+    def _release(self) -> None:
+        # Only after the exit: closing the pipe sends a second signal, which aborts the node.
+        if self._child is not None and self._child.stdin is not None:
+            self._child.stdin.close()
+
+    def _unrecorded(self) -> int | None:
+        """Finds a process that release 9540f5f started, or whose parent died before recording it.
+
+        The working directory alone proves nothing: an administrator's shell may have it too.
+        """
+        here = os.path.realpath(self.folder)
+        for pid, stat in _processes().items():
+            with suppress(OSError):
+                if stat.session == pid and os.readlink(f"/proc/{pid}/cwd") == here:
+                    words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+                    if words[1:5] in _JOB_COMMANDS or words[1:6] in _JOB_COMMANDS:
+                        return pid
+        return None
+
+
+_JOB_COMMANDS = [
+    [b"-m", module, *words]
+    for module in (b"edgesdk", b"edgesdk.cli.entry")
+    for words in ((b"run", b"--config", b"node.toml"), (b"manage", b"plan.toml"))
+]
+
+
+def stop_all(processes: Iterable[NodeProcess], within_s: float) -> None:
+    """Stops *processes* concurrently, and kills those that still run after *within_s* seconds."""
+    stopping, end = list(processes), time.monotonic() + within_s
+    for process in stopping:
+        process.terminate()
+    while time.monotonic() < end and any(process.pid for process in stopping):
+        time.sleep(_POLL_S)
+    for process in stopping:
+        process.kill()
+        if process._child is not None:
+            process._child.wait()
+        process._release()
+
+
+def _stat(pid: int) -> _Stat | None:
+    """Reads fields 4, 6 and 22 of proc_pid_stat(5); None if the process has exited."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return None
+    if not fields or fields[0] in (b"Z", b"X"):
+        return None
+    return _Stat(int(fields[1]), int(fields[3]), int(fields[19]))
+
+
+def _processes() -> dict[int, _Stat]:
+    pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
+    return {pid: stat for pid in pids if (stat := _stat(pid))}
+
+
+def _boot() -> str:
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return ""
+
+
+def _signal(pid: int, number: int) -> None:
+    with suppress(OSError):  # it has just exited
+        os.kill(pid, number)

@@ -1,0 +1,184 @@
+"""Installs ``edgesdk agent``, ``serve`` or ``join`` as a systemd service that starts at boot."""
+
+from __future__ import annotations
+
+import getpass
+import grp
+import os
+import shlex
+import shutil
+import stat
+import subprocess
+import sys
+from collections.abc import Sequence
+from glob import glob
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgesdk.errors import UsageError
+from edgesdk.node.host.unit import DEVICE_GROUPS, quoted, render_unit
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+
+__all__ = ["REMOVE_SERVICE", "check_installable", "install_service", "removal", "service_unit"]
+
+_ACCELERATORS = ("dri/render*", "accel/*", "kfd", "apex_*", "hailo*", "h1x-*", "nvidia*", "nvmap")
+_DEVICES = (*_ACCELERATORS, "rknpu", "mpp_service", "video*", "media*", "dma_heap/*")
+# What made the command work in the terminal, and is no secret.
+_INHERITED = (
+    "XDG_STATE_HOME",
+    "XDG_CACHE_HOME",
+    "LD_LIBRARY_PATH",
+    "PYTHONPATH",
+    "EDGESDK_BACKENDS",
+)
+
+
+def _unit_file(command: str) -> Path:
+    name = "edgesdk-agent" if command == "agent" else "edgesdk"
+    return Path(f"/etc/systemd/system/{name}.service")
+
+
+def removal(command: str) -> str:
+    """Returns the shell command that removes the service of ``edgesdk COMMAND``."""
+    unit = _unit_file(command)
+    return f"sudo systemctl disable --now {unit.stem}; sudo rm {unit}"
+
+
+REMOVE_SERVICE = removal("serve")
+"""The shell command that removes the service of ``serve`` or ``join``."""
+
+
+def check_installable() -> None:
+    """Raises UsageError, with a remedy, if a service cannot be installed."""
+    if not Path("/run/systemd/system").is_dir():
+        raise UsageError(
+            "systemd does not run on this machine, so --install is not available; run the "
+            "command without it (for containers, see the compose file in docs/agent.md)"
+        )
+    if os.environ.get("SUDO_USER"):
+        raise UsageError(
+            "run this without sudo: the service runs as the installing user, and sudo is "
+            "invoked only for the steps that need it"
+        )
+
+
+def install_service(command: str, file: Path) -> None:
+    """Installs and starts the agent of the configuration *file*, as the caller's user.
+
+    command: ``agent``, ``serve`` or ``join``. Asks for the password of sudo if the caller is not
+    root. Raises UsageError where a step fails.
+    """
+    from edgesdk.config import load_config
+    from edgesdk.runtime.node_spec import state_directory
+
+    unit, config = _unit_file(command), load_config(file)
+    text = service_unit(command, file, config)
+    written = (state_directory(config.node) if command == "agent" else file.parent) / unit.name
+    written.write_text(text)
+    steps = [
+        ["install", "-m", "644", os.fspath(written), os.fspath(unit)],
+        ["systemctl", "daemon-reload"],
+        ["systemctl", "enable", unit.stem],
+        ["systemctl", "restart", unit.stem],
+    ]
+    become_root = [] if os.geteuid() == 0 else ["sudo"]
+    if become_root and shutil.which("sudo") is None:
+        lines = "; ".join(map(shlex.join, steps))
+        raise UsageError(f"there is no sudo on this machine: become root (su) and run: {lines}")
+    for step in steps:
+        if subprocess.run([*become_root, *step]).returncode:
+            raise UsageError(
+                f"{shlex.join([*become_root, *step])} failed; see journalctl -u {unit.stem}"
+            )
+
+
+def service_unit(command: str, file: Path, config: Config) -> str:
+    """Returns the systemd unit that runs the agent from *file*, whose content is *config*.
+
+    Secrets stay in *file*, which only its owner can read.
+    """
+    from edgesdk.runtime.node_spec import cache_directory, state_directory
+
+    endpoints = () if config.serve is None else config.serve.frigate
+    shared = [Path(e.removeprefix("ipc://")).parent for e in endpoints if e.startswith("ipc:")]
+    folders = [state_directory(config.node), cache_directory(config.node), *shared]
+    folders += [] if config.history is None else [Path(config.history.path)]
+    folders += [] if config.results.out is None else [Path(config.results.out).parent]
+    try:
+        for folder in folders:
+            folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UsageError(
+            f"cannot create {error.filename}: {error.strerror}; create it for the user "
+            f"{getpass.getuser()}, or name another folder in {file}"
+        ) from None
+    folders = list(dict.fromkeys(Path(os.path.abspath(folder)) for folder in folders))
+    capabilities = []
+    if os.geteuid() == 0:
+        if any(folder.stat().st_uid for folder in shared):
+            capabilities += ["CAP_CHOWN", "CAP_DAC_OVERRIDE"]  # for a socket in the NVR's folder
+        if command == "agent":
+            capabilities += ["CAP_SETFCAP"]  # for root to enter the sandbox of scripts
+    program = [os.path.abspath(sys.argv[0]), "agent", "--config", os.path.abspath(file)]
+    settings = [
+        f"Environment={quoted(f'{name}={os.environ[name]}')}"
+        for name in _INHERITED
+        if os.environ.get(name)
+    ]
+    # Applications name model cards relative to the working directory. This setting takes no quotes.
+    here = os.getcwd().replace("%", "%%")
+    if command == "agent" and here.isprintable() and not here.endswith("\\"):
+        settings.append(f"WorkingDirectory=-{here}")
+    for folder in folders:
+        settings += _recreating(folder.resolve())
+    return render_unit(
+        command,
+        origin=f"Written by edgesdk {command} --install. To remove it: {removal(command)}",
+        user=getpass.getuser(),
+        groups=_device_groups(),
+        program=_command_line(program),
+        settings=settings,
+        folders=map(str, folders),
+        capabilities=capabilities,
+    )
+
+
+def _recreating(folder: Path) -> list[str]:
+    """Returns the settings that create *folder* again, as it is now, if it is missing at a start.
+
+    The service cannot do that itself, because the folder's parent is read-only for it.
+    """
+    status = folder.stat()
+    mode = f"{stat.S_IMODE(status.st_mode):o}"
+    is_root = os.geteuid() == 0
+    in_run = Path("/run") in folder.parents and not folder.is_relative_to("/run/user")
+    if in_run and not (is_root and status.st_uid):  # systemd gives it to the service's user
+        # Preserved, because a container's mount would keep showing a deleted folder.
+        name = quoted(str(folder.relative_to("/run")))
+        options = [f"RuntimeDirectoryMode={mode}", "RuntimeDirectoryPreserve=yes"]
+        return [f"RuntimeDirectory={name}", *options]
+    # Root must not follow a path in which the service's user can place a symbolic link.
+    parents = [parent.stat() for parent in folder.parents]
+    as_root = is_root or not any(parent.st_uid or parent.st_mode & 0o022 for parent in parents)
+    owner = f"-o {status.st_uid} -g {status.st_gid} " if as_root else ""
+    script = f'[ -e "$0" ] || install -d {owner}-m {mode} "$0"'
+    mount = next(filter(os.path.ismount, (folder, *folder.parents)), Path("/"))
+    if mount != Path("/"):  # without its disk, the recordings would fill the system's
+        script = f'mountpoint -q "$1" || exit 0; {script}'
+    as_user = f"/usr/bin/setpriv --reuid={os.geteuid()} --regid={os.getegid()} --init-groups "
+    arguments = _command_line([script, str(folder), str(mount)])
+    return [f"ExecStartPre=-+{'' if as_root else as_user}/bin/sh -c {arguments}"]
+
+
+def _command_line(arguments: Sequence[str]) -> str:
+    return " ".join(quoted(argument).replace("$", "$$") for argument in arguments)
+
+
+def _device_groups() -> list[str]:
+    """Returns the groups of present devices, and the usual ones for devices plugged in later."""
+    devices = [device for pattern in _DEVICES for device in glob(f"/dev/{pattern}")]
+    owners = {os.stat(device).st_gid for device in devices if os.path.exists(device)} - {0}
+    usual = (*DEVICE_GROUPS, "apex")
+    return sorted({g.gr_name for g in grp.getgrall() if g.gr_gid in owners or g.gr_name in usual})

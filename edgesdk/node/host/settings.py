@@ -1,0 +1,75 @@
+"""Applies the options that override a node's cameras, frame rates and settings for one run."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.errors import UsageError
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.graph import Application
+
+
+def at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any] | str]:
+    """Returns *apps*, loaded and set to *fps* frames per second if *fps* is given."""
+    if fps is None:
+        return apps
+    from edgesdk.graph import load_application
+
+    return [load_application(app).at_rate(fps) for app in apps]
+
+
+def named_cameras(given: Sequence[str]) -> dict[str, str]:
+    """Parses the ``--camera`` options into names and URIs. Raises UsageError."""
+    from edgesdk.support.redaction import redact_url
+
+    found: dict[str, str] = {}
+    for text in given:
+        name, equals, uri = text.partition("=")
+        if not equals or not uri or "://" in name:
+            raise UsageError(
+                f"--camera {redact_url(text)!r}: expected NAME=URI, such as door=rtsp://host/stream"
+            )
+        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
+            raise UsageError(
+                f"--camera: the name {name!r} cannot be used; expected up to 64 letters of A to Z, "
+                f"digits, '.', '_' and '-', beginning with a letter or digit, such as "
+                f"{_possible_name(name)!r}"
+            )
+        if name in found:
+            raise UsageError(f"--camera {name}: two cameras have this name; rename one")
+        found[name] = uri
+    return found
+
+
+def _possible_name(text: str) -> str:
+    """Suggests a valid camera name for *text*, such as ``Haustuer-links``."""
+    for letter, written in {"ä": "ae", "ö": "oe", "ü": "ue", "ß": "ss"}.items():
+        text = text.replace(letter, written).replace(letter.upper(), written.capitalize())
+    plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
+    return re.sub(r"[^A-Za-z0-9._]+", "-", plain).strip("-._")[:64] or "camera-1"
+
+
+def run_settings(
+    config: Path | None = None, state: Path | None = None, web: str | None = None
+) -> Config:
+    """Reads the configuration file, if any, and overrides it by the command line's options."""
+    import msgspec
+
+    from edgesdk.config import Config, ListenAddress, load_config
+    from edgesdk.support.listen import parse_listen
+
+    settings = Config() if config is None else load_config(config)
+    if state is not None:
+        node = msgspec.structs.replace(settings.node, state=str(state))
+        settings = msgspec.structs.replace(settings, node=node)
+    if web is not None:
+        parse_listen(web)
+        listen = msgspec.structs.replace(settings.web, listen=ListenAddress(web))
+        settings = msgspec.structs.replace(settings, web=listen)
+    return settings

@@ -1,0 +1,40 @@
+"""Hides credentials in the process's command line, which ``ps`` shows to every local user."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+_PROC = Path("/proc/self")
+_ARG_START, _ARG_END = 45, 46  # fields 48 and 49 of proc(5), of those after the name
+
+
+def conceal_arguments() -> None:
+    """Overwrites credentials in the process's own command line, if possible.
+
+    Linux only. ``sys.argv`` is a separate copy and is not changed.
+    """
+    import ctypes
+
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        stat = (_PROC / "stat").read_text(errors="replace")
+        fields = stat[stat.rindex(")") + 2 :].split()
+        start, end = int(fields[_ARG_START]), int(fields[_ARG_END])
+        shown = (_PROC / "cmdline").read_bytes()
+        if not start or len(shown) != end - start:
+            return
+        words = [_concealed(word.decode(errors="surrogateescape")) for word in shown.split(b"\0")]
+        concealed = "\0".join(words).encode(errors="surrogateescape")
+        # The last byte must stay zero, or the kernel would read on into the environment.
+        concealed = concealed[: len(shown) - 1].ljust(len(shown), b"\0")
+        ctypes.memmove(start, concealed, len(concealed))
+
+
+def _concealed(word: str) -> str:
+    from edgesdk.support.redaction import redact, redact_url
+
+    # A URL extends to the end of the argument, whatever characters its password contains.
+    name, equals, url = word.partition("=")
+    if equals and "://" in url and "://" not in name:
+        return f"{redact(name)}={redact_url(url)}"
+    return redact_url(word) if "://" in word else redact(word)

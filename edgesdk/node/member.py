@@ -1,0 +1,139 @@
+"""Creates a node's cluster member, with the verbs that each package supplies."""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgesdk.errors import BundleError, DamagedBundle, EdgeError
+from edgesdk.runtime.node_spec import node_name, state_directory
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.config import ClusterConfig, Config, NodeConfig
+    from edgesdk.deployment.service import DeploymentService
+    from edgesdk.runtime.agent import Agent
+    from edgesdk.support.verbs import Verb
+
+log = logging.getLogger(__name__)
+
+
+def member_of(
+    agent: Agent,
+    config: Config,
+    closing: ExitStack | None = None,
+    deployments: Callable[[Credentials, Callable[[], list[Peer]]], DeploymentService] | None = None,
+    more_verbs: Mapping[str, Verb] | None = None,
+) -> Member | None:
+    """Creates the node's cluster member; None without a [cluster] table. Raises BundleError.
+
+    An expired or revoked certificate is no error: the member waits for a valid one. A damaged
+    bundle raises DamagedBundle, unless this node holds the CA and can replace it.
+
+    closing: receives what must be closed when the node stops.
+    deployments: creates the node's deployment service from its credentials and connected peers.
+    more_verbs: further requests that the node answers.
+    """
+    if config.cluster is None:
+        return None
+    from edgesdk.cluster.enrolment.lease import lease_verbs
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.roster import Roster
+    from edgesdk.cluster.verbs import handler_of, invitation_verbs, membership_verbs
+    from edgesdk.history.verbs import history_verbs
+
+    folder = None if config.serve is None else config.serve.authority
+    authority = None if folder is None else Path(folder)
+    try:
+        credentials = node_credentials(config.cluster, valid=False)
+    except DamagedBundle:
+        if authority is None or not _replace_bundle(authority, config.cluster, config.node):
+            raise
+        credentials = node_credentials(config.cluster, valid=False)
+    roster = Roster(state_directory(config.node), credentials)
+
+    def undelivered() -> int:
+        return sum(sink.pending for sink in agent.node.result_store.sinks.stats().values())
+
+    verbs = {
+        **agent.verbs(),
+        **history_verbs(config, lambda: agent.node),
+        **membership_verbs(roster, lambda: member.peers()),
+        **lease_verbs(
+            agent.lease, credentials, lambda *peer: member.transport.reach(*peer), undelivered
+        ),
+        **(more_verbs or {}),
+    }
+    if folder is not None:
+        verbs |= invitation_verbs(folder, credentials, config.cluster.listen)
+    service = None if deployments is None else deployments(credentials, lambda: member.peers())
+    if service is not None:
+        verbs |= service.verbs()
+    for verb in verbs.values():
+        if closing is not None and verb.close is not None:
+            closing.callback(verb.close)
+    member: Member = Member(
+        config.cluster,
+        credentials,
+        slots=8 if config.emulated is None else config.emulated.residents,
+        service_class=_service_class(config),
+        verbs={name: handler_of(verb) for name, verb in verbs.items()},
+        authority=authority,
+    )
+    member.is_removed = roster.is_removed
+    member.certificates.copy_if_mounted(state_directory(config.node))
+    member.known_nodes = lambda: [name for _, name in roster.members()]
+
+    def joined(peer: Peer) -> None:
+        roster.note(peer)
+        if service is not None:
+            service.peer_joined(peer)
+
+    member.on_joined = joined
+    return member
+
+
+def _replace_bundle(authority: Path, cluster: ClusterConfig, node: NodeConfig) -> bool:
+    """Issues a new bundle in place of the serving node's damaged one; returns whether it could."""
+    from edgesdk.cluster.pki.renewal_policy import OnlineAuthority
+
+    with suppress(EdgeError):
+        name, now = node_name(node).replace(".", "-")[:50], datetime.now(timezone.utc)
+        OnlineAuthority(authority).replace_bundle(name, Path(cluster.bundle), now)
+        log.warning("%s was damaged, and has been replaced", cluster.bundle)
+        return True
+    return False
+
+
+def node_credentials(cluster: ClusterConfig, *, valid: bool = True) -> Credentials:
+    """Loads the node's bundle. Raises BundleError, also for an administrator's bundle.
+
+    valid: also raise if its certificate is expired, revoked or not yet valid.
+    """
+    from edgesdk.cluster.pki.credentials import Credentials
+
+    credentials = (Credentials.load if valid else Credentials.read)(cluster.bundle)
+    if credentials.role != "node":
+        raise BundleError(
+            f"{cluster.bundle}: this is the bundle of an operator, which administers the "
+            "whole cluster and must not be used by a node; create a node bundle with: edgesdk "
+            "cluster add NAME"
+        )
+    return credentials
+
+
+def _service_class(config: Config) -> int:
+    """Returns a hash of the accelerator or CPU name, 1 to 255. Nodes of equal speed share it."""
+    from edgesdk.inference.host import cores, processor
+
+    words = f"{processor()} {config.node.threads or cores()}"
+    if config.emulated is not None:
+        words = f"emulated {config.emulated.name}"
+    return 1 + zlib.crc32(words.encode()) % 255

@@ -1,0 +1,98 @@
+"""Shares the processing of recordings with the local node's peers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.graph import Application
+    from edgesdk.history.replay.segment_offload import Helpers
+    from edgesdk.runtime import Node
+
+_HELP_S = 90.0
+
+
+def enlist_peers(
+    config: Config | None, node: Node, apps: Sequence[Application[Any] | str]
+) -> list[Helpers]:
+    """Asks the local node's peers to process part of the recordings, starting from the end. This
+    requires a single application whose file the peers also have.
+
+    The running node decides which peers may have a camera's video, again before each segment.
+    """
+    from edgesdk.history.replay.stored_history import PastHistory
+    from edgesdk.history.store.location import read_note
+
+    if config is None:
+        return []
+    note = read_note(config)
+    history, plan = node.inference.history, node.plan
+    if note is None or not note.bundle or len(apps) != 1 or not isinstance(apps[0], str):
+        return []
+    assert isinstance(history, PastHistory)
+    assert plan is not None
+    from ipaddress import ip_address
+
+    from edgesdk.cluster.discovery import parse_address
+    from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.cluster.transport.endpoint import request
+    from edgesdk.errors import EdgeError, UsageError
+    from edgesdk.history.replay.segment_offload import Helpers
+
+    try:
+        credentials = Credentials.load(note.bundle)
+        host, port = parse_address(note.listen)
+        own = ("127.0.0.1" if ip_address(host).is_unspecified else host), port
+    except EdgeError:
+        return []
+
+    def recipients(camera: str) -> list[Any]:
+        folder, name = str(history.folder(camera).absolute()), credentials.node_id
+        try:
+            return list(
+                request(credentials, own, "history.recipients", folder, timeout=2, expected=name)
+            )
+        except EdgeError:
+            return []  # the node is not running, so the setting is unknown
+
+    found = []
+    for camera in history.rows:
+        operators = [one for one in plan.operators if one.camera == camera]
+        own_pixels = any(
+            one.custom is not None and any(plan.operators[i].gives == "frames" for i in one.inputs)
+            for one in operators
+        )
+        # The node may not have reloaded the file yet.
+        stays = camera in config.cameras and config.cameras[camera].frames == "node"
+        if own_pixels or stays or not (members := recipients(camera)):
+            continue
+
+        def ask(member: Any, body: Any, camera: str = camera) -> Any:
+            node_id, *address = member
+            if node_id not in (name for name, *_ in recipients(camera)):
+                raise UsageError(f"{node_id} may no longer have the video of {camera}")
+            where = str(address[0]), int(address[1])
+            return request(
+                credentials, where, "history.fill", body, timeout=_HELP_S, expected=node_id
+            )
+
+        def taken(camera: str = camera) -> int:
+            return node.feeds[camera].frames if camera in node.feeds else 0
+
+        kept = [one for one in operators if not one.is_private]
+        wanted = [one.id for one in kept if one.role == "inference" or one.kind == "gate"]
+        found.append(
+            Helpers(
+                history.folder(camera),
+                Path(node.spec.sources[camera].location),
+                Path(apps[0]).name,
+                wanted,
+                nodes=members,
+                ask=ask,
+                taken=taken,
+            )
+        )
+    return found

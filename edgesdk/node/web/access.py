@@ -1,0 +1,96 @@
+"""Access control for a node's web UI: its own user, root, and any client with the token."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from urllib.parse import quote, urlencode
+
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import HTTPConnection
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from edgesdk.node.web.local_user import user_of_connection
+from edgesdk.support.web.tokens import TOKEN_FILE, bearer_token, is_token
+
+__all__ = ["CONNECTION_STATE", "MONITORING_PATHS", "AccessGuard", "WebAccess"]
+
+MONITORING_PATHS = frozenset({"/healthz", "/readyz", "/metrics"})
+"""Routes that are open to every local user, unless the token is required."""
+
+CONNECTION_STATE = "edgesdk.connection"
+"""Key in a scope's ``state`` of a dictionary that lives as long as the TCP connection."""
+
+_REFUSAL = (
+    "this node's web UI needs its token: open /?token=TOKEN, or send the header "
+    f"'Authorization: Bearer TOKEN'. The token is in the file {TOKEN_FILE} in the node's state "
+    "directory\n"
+)
+
+
+@dataclass(frozen=True)
+class WebAccess:
+    """The access policy.
+
+    token: admits any client; empty for no token.
+    token_required: called for each request. While it returns true, every route requires the token.
+    """
+
+    token: str = field(default="", repr=False)
+    token_required: Callable[[], bool] = lambda: False
+
+
+class AccessGuard:
+    """Answers 401 to requests that *access* does not admit; a new route is guarded by default.
+
+    The token is accepted as a bearer token or as a cookie. A browser gets the cookie by opening
+    any page with ``?token=TOKEN``.
+    """
+
+    def __init__(self, app: ASGIApp, access: WebAccess) -> None:
+        self._app = app
+        self._access = access
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = HTTPConnection(scope)
+        answer = self._app
+        in_link = is_token(request.query_params.get("token"), self._access.token)
+        if in_link and "text/html" in request.headers.get("accept", ""):
+            answer = self._sign_in(request)
+        elif not in_link and not await self._admits(request):
+            answer = PlainTextResponse(_REFUSAL, 401, headers={"WWW-Authenticate": "Bearer"})
+        await answer(scope, receive, send)
+
+    async def _admits(self, request: HTTPConnection) -> bool:
+        presented = bearer_token(request), request.cookies.get(_cookie(request))
+        if any(is_token(one, self._access.token) for one in presented):
+            return True
+        if self._access.token_required():
+            return False
+        return request.scope["path"] in MONITORING_PATHS or await _is_own_user(request.scope)
+
+    def _sign_in(self, request: HTTPConnection) -> Response:
+        """Moves the token from the address bar into a cookie."""
+        rest = urlencode(
+            [pair for pair in request.query_params.multi_items() if pair[0] != "token"]
+        )
+        path = "/" + quote(request.scope["path"].lstrip("/"))  # "//host" would leave this site
+        response = RedirectResponse(f"{path}?{rest}" if rest else path, 303)
+        response.set_cookie(_cookie(request), self._access.token, httponly=True, samesite="strict")
+        return response
+
+
+def _cookie(request: HTTPConnection) -> str:
+    """Returns the cookie's name: browsers share cookies between the ports of a host."""
+    return f"edgesdk-node-{request.url.port or 443}"
+
+
+async def _is_own_user(scope: Scope) -> bool:
+    known = scope.get("state", {}).get(CONNECTION_STATE, {})
+    if known.get("user") is None and scope.get("client") and scope.get("server"):
+        known["user"] = await run_in_threadpool(
+            user_of_connection, scope["client"], scope["server"]
+        )
+    return known.get("user") in (0, os.geteuid())

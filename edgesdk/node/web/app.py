@@ -1,0 +1,112 @@
+"""The node's HTTP application: web UI, health checks, metrics, status and previews."""
+
+from __future__ import annotations
+
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp
+
+from edgesdk.node.web.access import AccessGuard, WebAccess
+from edgesdk.node.web.cluster import cluster_routes
+from edgesdk.node.web.history import past_routes
+from edgesdk.node.web.monitoring import monitoring_routes
+from edgesdk.node.web.preview import PreviewHub, TooManyViewers
+from edgesdk.node.web.routing import application, json_response, page_routes
+from edgesdk.support.snapshot import ClusterView, NodeView, PastView, PoolDocument
+from edgesdk.support.web.guard import HostGuard
+
+
+def make_app(
+    view: NodeView,
+    hub: PreviewHub,
+    host: str,
+    past: PastView | None = None,
+    *,
+    access: WebAccess | None = None,
+    cluster: ClusterView | None = None,
+) -> ASGIApp:
+    """Creates the ASGI application that serves *view* and the recordings in *past*.
+
+    *access* decides which clients are admitted. The default is this process's user and root.
+    """
+    guards = [
+        Middleware(HostGuard, names=[host]),
+        Middleware(AccessGuard, access=access or WebAccess()),
+    ]
+    return application(node_routes(view, hub, past, cluster), guards)
+
+
+def node_routes(
+    view: NodeView, hub: PreviewHub, past: PastView | None, cluster: ClusterView | None
+) -> list[Route]:
+    """Returns the routes of the web UI, which the caller must guard."""
+
+    async def cameras(request: Request) -> Response:
+        """Returns the state of each camera with its frame counts per application, and the state of
+        the node's applications (``health``), inference devices and sinks. ``account`` names the
+        client's account if it has signed in.
+        """
+        now = view.snapshot()
+        found = {}
+        for name, camera in now.cameras.items():
+            counts = {app: on.cameras.get(name) for app, on in now.applications.items()}
+            there = {app: count for app, count in counts.items() if count is not None}
+            found[name] = {"camera": camera, "applications": there}
+        return json_response(
+            {
+                "schema": 1,
+                "node": now.name,
+                "version": now.version,
+                "seconds": round(now.seconds, 3),
+                "ready": now.ready,
+                "cameras": found,
+                "health": now.health,
+                "devices": now.devices,
+                "sinks": now.sinks,
+                "past": past is not None and past.has_history,
+                "account": request.scope.get("user"),
+            }
+        )
+
+    async def pool(request: Request) -> Response:
+        """Returns the status of the detector pool: nodes, load, clients and empty responses.
+        ``pool`` is null if the node does not serve a pool.
+        """
+        now = view.snapshot()
+        status = PoolDocument(
+            node=now.name, pool=now.pool, membership=now.membership, fallbacks=now.fallbacks
+        )
+        return json_response(status)
+
+    async def preview(request: Request) -> Response:
+        """Returns a live preview of a camera with its detections drawn in. ``kind`` is ``jpg`` for
+        one image or ``mjpg`` for an MJPEG stream. ``size=large`` selects the larger size, and
+        ``regions=1`` also draws the inference regions. The status is 404 for an unknown camera, and
+        503 before the first frame or when there are too many viewers.
+        """
+        name, kind = request.path_params["name"], request.path_params["kind"]
+        large = request.query_params.get("size") == "large"
+        regions = request.query_params.get("regions") == "1"
+        if name not in view.snapshot().cameras or kind not in ("mjpg", "jpg"):
+            return PlainTextResponse(f"there is no camera {name!r}\n", 404)
+        try:
+            if kind == "mjpg":
+                return hub.stream(name, large=large, regions=regions)
+            picture = await hub.still(name, large=large, regions=regions)
+            if not picture:
+                return PlainTextResponse("no frame has been received yet\n", 503)
+            return Response(picture, media_type="image/jpeg")
+        except TooManyViewers as error:
+            return PlainTextResponse(f"{error}\n", 503, headers={"Retry-After": "10"})
+
+    return [
+        *page_routes(),
+        *monitoring_routes(view),
+        Route("/cameras", cameras),
+        Route("/pool", pool),
+        Route("/preview/{name}.{kind}", preview),
+        *(() if past is None else past_routes(past)),
+        *(() if cluster is None else cluster_routes(cluster)),
+    ]

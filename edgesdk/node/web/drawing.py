@@ -1,0 +1,151 @@
+"""Draws a frame with its detections as a JPEG for the web UI."""
+
+from __future__ import annotations
+
+import colorsys
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+import cv2
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.values import Detections
+
+_LEAST_SIDE = 640
+_QUALITY = 80
+_BOXES = 200
+_FONT = cv2.FONT_HERSHEY_SIMPLEX
+_GREY = (150, 150, 150)
+_SHAPE = (255, 200, 60)
+_REGION = (120, 255, 120)
+_DARK = (20, 20, 20)
+
+Picture = NDArray[np.uint8]
+Colour = tuple[int, int, int]
+
+
+def draw(frame: PreviewFrame, most_width: int = 960, *, regions: bool = False) -> bytes:
+    """Draws *frame* with its bounding boxes, labels and track ids, and returns a JPEG.
+
+    It is at most *most_width* pixels wide; a small one is enlarged, so that labels do not cover it.
+    *regions* adds the outlines of the regions that detectors examined.
+    """
+    height, width = frame.pixels.shape[:2]
+    scale = min(max(1.0, _LEAST_SIDE / max(1, width, height)), most_width / max(1, width))
+    size = (max(1, round(width * scale)), max(1, round(height * scale)))
+    picture = cv2.resize(
+        frame.pixels, size, interpolation=cv2.INTER_AREA if scale < 1 else cv2.INTER_CUBIC
+    )
+    if picture.ndim == 2:
+        picture = cv2.cvtColor(picture, cv2.COLOR_GRAY2BGR)
+    canvas = np.ascontiguousarray(picture, np.uint8)
+    if canvas is frame.pixels:  # a resize to the same size may hand back its input
+        canvas = canvas.copy()
+    for examined in frame.regions if regions else ():
+        _draw_regions(canvas, examined, scale)
+    for shape in frame.shapes:
+        _draw_shape(canvas, shape, frame.measurements)
+    for detections in frame.detections.values():
+        _draw_boxes(canvas, detections, scale)
+    return _encode(canvas)
+
+
+def placeholder(text: str) -> bytes:
+    """Returns a dark JPEG that shows *text*."""
+    canvas = np.full((360, 640, 3), 28, np.uint8)
+    (width, _), _ = cv2.getTextSize(text, _FONT, 0.7, 1)
+    cv2.putText(canvas, text, ((640 - width) // 2, 188), _FONT, 0.7, _GREY, 1, cv2.LINE_AA)
+    return _encode(canvas)
+
+
+def _draw_shape(canvas: Picture, shape: PreviewShape, measured: Mapping[str, Any]) -> None:
+    height, width = canvas.shape[:2]
+    points = np.asarray(shape.points, np.float64) * (width, height)
+    corners = points.round().astype(np.int32)
+    if not shape.is_line:
+        filled = canvas.copy()
+        cv2.fillPoly(filled, [corners], _SHAPE, cv2.LINE_AA)
+        cv2.addWeighted(filled, 0.15, canvas, 0.85, 0, dst=canvas)
+    for colour, thickness in ((_DARK, 4), (_SHAPE, 2)):  # visible on light and dark frames
+        cv2.polylines(canvas, [corners], not shape.is_line, colour, thickness, cv2.LINE_AA)
+        if shape.is_line:
+            _draw_arrow(canvas, points, colour, thickness)
+    x, y = points.mean(axis=0) if shape.is_line else points[points[:, 1].argmin()]
+    words = [_measured(name, measured.get(name)) for name in shape.outputs]
+    if words:
+        _draw_label(canvas, "   ".join(words), round(x) + 8, round(y) - 4, _SHAPE)
+
+
+def _draw_arrow(canvas: Picture, line: NDArray[np.float64], colour: Colour, thickness: int) -> None:
+    """Shows which way a crossing counts as ``in``: from the line's left to its right."""
+    (x1, y1), (x2, y2) = line
+    length = float(np.hypot(x2 - x1, y2 - y1))
+    if length < 1:
+        return
+    middle = line.mean(axis=0)
+    tip = middle + np.array([y1 - y2, x2 - x1]) / length * 28
+    start, end = ((round(x), round(y)) for x, y in (middle.tolist(), tip.tolist()))
+    cv2.arrowedLine(canvas, start, end, colour, thickness, cv2.LINE_AA, tipLength=0.4)
+
+
+def _measured(output: str, value: Any) -> str:
+    """Describes an output in a few words: ``line  in 3  out 1``."""
+    fields = value.items() if isinstance(value, Mapping) else ()
+    numbers = [
+        f"{field} {number:.4g}"
+        for field, number in fields
+        if isinstance(number, int | float) and not isinstance(number, bool)
+    ]
+    return "  ".join([output.partition(".")[2], *numbers])
+
+
+def _draw_regions(canvas: Picture, regions: Detections, scale: float) -> None:
+    corners = (regions.boxes * scale).round().astype(int).tolist()
+    for (x1, y1, x2, y2), kind in zip(corners, regions.labels, strict=True):
+        if kind != "frame":
+            cv2.rectangle(canvas, (x1, y1), (x2 - 1, y2 - 1), _REGION, 1)
+            _draw_label(canvas, kind, x1, y2, _REGION)
+
+
+def _draw_boxes(canvas: Picture, detections: Detections, scale: float) -> None:
+    # Huge or NaN coordinates would overflow OpenCV's 32-bit integers.
+    limit = 2.0 * max(canvas.shape[:2])
+    boxes = np.nan_to_num(detections.boxes[:_BOXES] * scale, nan=0.0, posinf=limit, neginf=-limit)
+    corners = np.clip(boxes, -limit, limit).round().astype(int)
+    for row, (x1, y1, x2, y2) in enumerate(corners.tolist()):
+        track = None if detections.track_ids is None else int(detections.track_ids[row])
+        label = detections.labels[row]
+        colour = _colour(label if track is None else track)
+        words = f"{label} {detections.scores[row]:.2f}" if track is None else f"{label} #{track}"
+        cv2.rectangle(canvas, (x1, y1), (x2, y2), colour, 2, cv2.LINE_AA)
+        _draw_label(canvas, words, x1, y1, colour)
+
+
+def _draw_label(canvas: Picture, words: str, x: int, y: int, colour: Colour) -> None:
+    words = words.encode("ascii", "replace").decode()  # the font is ASCII only
+    (width, height), below = cv2.getTextSize(words, _FONT, 0.45, 1)
+    x = max(0, min(x, canvas.shape[1] - width - 6))
+    top = y - height - below - 4
+    if top < 0:
+        top = max(0, y)
+    cv2.rectangle(canvas, (x, top), (x + width + 6, top + height + below + 4), colour, cv2.FILLED)
+    place = (x + 3, top + height + 2)
+    cv2.putText(canvas, words, place, _FONT, 0.45, _DARK, 1, cv2.LINE_AA)
+
+
+@lru_cache(maxsize=1024)
+def _colour(key: str | int) -> Colour:
+    """Returns a bright colour, always the same for a track or label; neighbours differ."""
+    number = key if isinstance(key, int) else sum(key.encode())
+    red, green, blue = colorsys.hsv_to_rgb(0.1 + number * 0.618034 % 1.0, 0.55, 1.0)
+    return round(blue * 255), round(green * 255), round(red * 255)
+
+
+def _encode(canvas: Picture) -> bytes:
+    done, data = cv2.imencode(".jpg", canvas, (cv2.IMWRITE_JPEG_QUALITY, _QUALITY))
+    if not done:
+        raise ValueError(f"cannot encode an image of {canvas.shape[1]}x{canvas.shape[0]}")
+    return data.tobytes()

@@ -1,0 +1,113 @@
+"""HTTP routes for recordings: timeline, frames, operator outputs, annotations and SQL queries."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+
+from edgesdk.node.web.history_clips import clip_routes
+from edgesdk.node.web.history_events import event_routes
+from edgesdk.node.web.history_requests import ask_node, csv_download, posted, reporting, time_ms
+from edgesdk.node.web.routing import json_response
+from edgesdk.support.snapshot import PastView
+
+
+def past_routes(past: PastView) -> list[Route]:
+    """Returns the routes under ``/past/``, which serve the recordings in *past*.
+
+    Times in URLs are milliseconds since the Unix epoch, and ``node=`` names a peer to ask instead.
+    Requests that modify data or are expensive must be JSON POSTs, which a page on another origin
+    cannot send.
+    """
+
+    @reporting
+    async def timeline(request: Request) -> Response:
+        """Returns, for each camera, the periods that have video and the number of detections per
+        time step. ``from=`` and ``to=`` are required, in milliseconds since the Unix epoch.
+        ``node=`` names a peer.
+        """
+        start, end = time_ms(request, "from"), time_ms(request, "to")
+        if start is None or end is None or start >= end:
+            return PlainTextResponse("expected from= and to= in milliseconds\n", 400)
+        return json_response(await ask_node(past, request, "timeline", at=start, until=end))
+
+    @reporting
+    async def picture(request: Request) -> Response:
+        """Returns the recorded frame nearest to ``at`` (milliseconds since the Unix epoch) as a
+        JPEG, or status 404 if there is none. ``node=`` names a peer.
+        """
+        jpeg = await ask_node(past, request, "image", **request.path_params)
+        if not isinstance(jpeg, bytes):
+            return PlainTextResponse("no frame is recorded at that time\n", 404)
+        return Response(jpeg, media_type="image/jpeg")
+
+    @reporting
+    async def moment(request: Request) -> Response:
+        """Returns each operator's stored output for the frame nearest to ``at`` (milliseconds since
+        the Unix epoch), or status 404 if there is none. ``note`` says why the outputs cannot be
+        read. Track ids are those of a short replay; ``boxes`` has the stored ones. ``node=`` names
+        a peer.
+        """
+        found = await ask_node(past, request, "moment", **request.path_params)
+        if found is None:
+            return PlainTextResponse("no video is recorded for that camera\n", 404)
+        return json_response(found)
+
+    @reporting
+    async def why(request: Request) -> Response:
+        """Returns what each operator did with an object, as ``edgesdk why`` does. The JSON body has
+        ``camera``, ``at`` (milliseconds since the Unix epoch) and ``place`` (x and y as fractions
+        of the frame). ``node=`` names a peer.
+        """
+        body = msgspec.json.decode(await posted(request), type=dict[str, Any])
+        return json_response(await ask_node(past, request, "why", **body))
+
+    @reporting
+    async def judge(request: Request) -> Response:
+        """Stores an annotation. The JSON body identifies the frame (``camera``, ``utc_ns``,
+        ``incarnation``, ``sequence``) and has a ``verdict`` (``right``, ``wrong`` or ``missing``),
+        a ``label``, a ``box`` (x1, y1, x2, y2 as fractions of the frame) and, optionally, the
+        ``operator`` that made the detection.
+        """
+        await run_in_threadpool(past.judge, await posted(request))
+        return json_response(None)
+
+    @reporting
+    async def query(request: Request) -> Response:
+        """Runs one SQL SELECT on the stored results and returns ``columns`` and up to 10,000
+        ``rows``, and ``warnings`` about skipped files. The body is the statement as a JSON string,
+        at most 16 KB.
+        """
+        sql = msgspec.json.decode(await posted(request), type=str)
+        return json_response(await run_in_threadpool(past.query, sql))
+
+    @reporting
+    async def query_csv(request: Request) -> Response:
+        """Runs a query as ``/past/query`` does, and returns its rows as CSV for spreadsheets."""
+        sql = msgspec.json.decode(await posted(request), type=str)
+        return csv_download("query.csv", await run_in_threadpool(past.call, "csv", {"sql": sql}))
+
+    @reporting
+    async def export(request: Request) -> Response:
+        """Returns all annotations and their images as a ZIP archive in COCO format."""
+        made = await run_in_threadpool(past.export)
+        name = 'attachment; filename="verdicts-coco.zip"'
+        return Response(made, media_type="application/zip", headers={"Content-Disposition": name})
+
+    return [
+        *event_routes(past),
+        *clip_routes(past),
+        Route("/past/timeline", timeline),
+        Route("/past/{camera}/{at:int}.jpg", picture),
+        Route("/past/{camera}/{at:int}.json", moment),
+        Route("/past/why", why, methods=["POST"]),
+        Route("/past/verdicts", judge, methods=["POST"]),
+        Route("/past/verdicts.zip", export),
+        Route("/past/query", query, methods=["POST"]),
+        Route("/past/query.csv", query_csv, methods=["POST"]),
+    ]

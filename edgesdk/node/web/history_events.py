@@ -1,0 +1,118 @@
+"""HTTP routes for the list of events: pages, thumbnails and CSV."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timezone, tzinfo
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.node.web.history_requests import ask_node, csv_download, reporting, time_ms
+from edgesdk.node.web.routing import json_response
+from edgesdk.support.snapshot import PastView
+from edgesdk.support.spreadsheet import csv_chunks
+
+_CSV_PAGE, _CSV_ROWS = 5000, 100_000
+_COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "class", "event")
+_DETAILS = ("direction", "track", "score", "application", "output")
+
+
+def event_routes(past: PastView) -> list[Route]:
+    """Returns the routes that list the events of *past* and of its peers."""
+
+    @reporting
+    async def events(request: Request) -> Response:
+        """Returns the tracks and line crossings of the whole cluster, newest first, and in
+        ``absent`` the nodes that did not answer. Filters: ``camera=``, ``label=``, ``kind=``
+        (``track`` or ``crossing``), and ``from=`` and ``to=`` in milliseconds since the Unix epoch.
+        ``limit=`` is the page size, 50 by default. Until ``next`` is null, pass it as ``before=``
+        for the following page; a slow search returns short pages.
+        """
+        return json_response(await run_in_threadpool(past.call, "events", _query(request)))
+
+    @reporting
+    async def events_csv(request: Request) -> Response:
+        """Returns up to 100,000 events as CSV for spreadsheets, with the filters of
+        ``/past/events``. ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC. If
+        the list is incomplete, its last rows say why.
+        """
+        query = {**_query(request), "limit": _CSV_PAGE}
+        first = await run_in_threadpool(past.call, "events", query)
+        rows = _rows(past, query, first, _zone(request.query_params.get("tz", "")))
+        return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS), rows))
+
+    @reporting
+    async def thumbnail(request: Request) -> Response:
+        """Returns a small JPEG of the frame at ``at`` (milliseconds since the Unix epoch), or
+        status 204 if it is unavailable. ``box=x1,y1,x2,y2``, in fractions of the frame, is the part
+        to show. ``node=`` names a peer.
+        """
+        box = request.query_params.get("box")
+        try:
+            body = {**request.path_params, "box": box.split(",") if box else None}
+            jpeg = await ask_node(past, request, "thumbnail", **body)
+        except EdgeError:  # the list has a placeholder; opening the event shows the reason
+            jpeg = None
+        if not isinstance(jpeg, bytes):
+            return Response(status_code=204)
+        return Response(jpeg, media_type="image/jpeg")
+
+    return [
+        Route("/past/events", events),
+        Route("/past/events.csv", events_csv),
+        Route("/past/{camera}/thumbnails/{at:int}.jpg", thumbnail),
+    ]
+
+
+def _query(request: Request) -> dict[str, Any]:
+    given = request.query_params
+    query: dict[str, Any] = {
+        n: given[n] for n in ("camera", "label", "kind", "limit") if n in given
+    }
+    for name, field in (("from", "start_us"), ("to", "end_us")):
+        if (at := time_ms(request, name)) is not None:
+            query[field] = at * 1000
+    if given.get("before"):
+        query["before"] = given["before"].split(":", 1)
+    return query
+
+
+def _zone(name: str) -> tzinfo:
+    try:
+        return ZoneInfo(name)
+    except (LookupError, ValueError, OSError):  # the file names the zone that it uses
+        return timezone.utc
+
+
+def _rows(
+    past: PastView, query: Mapping[str, Any], page: Any, zone: tzinfo
+) -> Iterator[tuple[object, ...]]:
+    count = 0
+    notes: dict[str, None] = {}
+    while True:
+        notes |= {f"node {node} is missing: {why}": None for node, why in page["absent"].items()}
+        notes |= dict.fromkeys(page["notes"])
+        for one in page["events"][: _CSV_ROWS - count]:
+            start = datetime.fromtimestamp(one.start_us // 1_000_000, zone)
+            seconds = round((one.end_us - one.start_us) / 1e6, 1) if one.box else None
+            # Excel recognises a time only without a zone.
+            when = f"{start:%Y-%m-%d %H:%M:%S}", f"UTC{start:%z}", seconds
+            what = one.node, one.camera, one.title, one.label, one.kind, one.direction, one.track
+            yield *when, *what, one.score if one.box else None, one.app, one.output
+        count += len(page["events"])
+        if count > _CSV_ROWS:
+            notes[f"only the newest {_CSV_ROWS} events are listed; narrow the filters"] = None
+        if page["next"] is None or count > _CSV_ROWS:
+            break
+        before = page["next"].split(":", 1)
+        if before == query.get("before"):
+            raise UsageError("a node repeats its page of events")
+        query = {**query, "before": before}
+        page = past.call("events", query)
+    yield from ((f"Incomplete: {note}",) for note in notes)

@@ -1,0 +1,55 @@
+"""HTTP routes for health checks and metrics. They return no images."""
+
+from __future__ import annotations
+
+from prometheus_client import generate_latest
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import ASGIApp
+
+from edgesdk.node.web.access import AccessGuard, WebAccess
+from edgesdk.node.web.metrics import make_registry
+from edgesdk.node.web.routing import application, json_response
+from edgesdk.support.snapshot import NodeView
+
+
+def make_monitoring_app(view: NodeView, access: WebAccess) -> ASGIApp:
+    """Creates the application of ``[web] monitoring``, for probes and Prometheus."""
+    return application(monitoring_routes(view), [Middleware(AccessGuard, access=access)])
+
+
+def monitoring_routes(view: NodeView) -> list[Route]:
+    """Returns ``/metrics``, ``/healthz`` and ``/readyz``."""
+    registry = make_registry(view)
+
+    async def metrics(request: Request) -> Response:
+        """Returns the node's metrics in the Prometheus text format."""
+        return Response(
+            generate_latest(registry), media_type="text/plain; version=0.0.4; charset=utf-8"
+        )
+
+    async def health(request: Request) -> Response:
+        """Liveness check. Returns the node's name, version and uptime in seconds."""
+        now = view.snapshot()
+        who = {"node": now.name, "version": now.version, "seconds": now.seconds}
+        return json_response({"schema": 1, "status": "ok", **who})
+
+    async def ready(request: Request) -> Response:
+        """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
+        with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
+        problem, and the operator. The node stays ready while it has other work that it can do.
+        """
+        now = view.snapshot()
+        blind = now.pool.blind if now.pool is not None else ""
+        waits = [*now.not_ready, *([f"detection is unavailable: {blind}"] if blind else [])]
+        health = now.health.items()
+        degraded = [f"application {app} is {one}" for app, one in health if one.state != "running"]
+        is_down = bool(health) and now.pool is None and all(one.is_faulty for _, one in health)
+        waits += degraded if is_down else []
+        is_ready = now.ready and not blind and not is_down
+        document = {"schema": 1, "ready": is_ready, "not_ready": waits, "degraded": degraded}
+        return json_response(document, 200 if is_ready else 503)
+
+    return [Route("/metrics", metrics), Route("/healthz", health), Route("/readyz", ready)]

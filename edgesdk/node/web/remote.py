@@ -1,0 +1,80 @@
+"""The web UI for other computers: every client signs in, whatever its address."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from urllib.parse import urlencode
+
+from starlette.concurrency import run_in_threadpool
+from starlette.middleware import Middleware
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from edgesdk.errors import PortalError
+from edgesdk.node.web.routing import application, json_response
+from edgesdk.support.web.guard import HostGuard
+from edgesdk.support.web.passwords import Passwords
+from edgesdk.support.web.sign_in import check_origin, session_secret, sign_in_routes
+from edgesdk.support.web.tokens import bearer_token, is_token
+
+_COOKIE = "edgesdk-remote"
+_PUBLIC = {"/login", "/login.js", "/page.css", "/api/login", "/api/invitation", "/api/logout"}
+_REFUSAL = "sign in at /login, or send the node's token as 'Authorization: Bearer TOKEN'\n"
+
+
+def make_remote_app(
+    routes: Iterable[Route], accounts: Passwords, token: str, behind: Iterable[str] = ()
+) -> ASGIApp:
+    """Creates the application of ``[web] remote``, which serves *routes* to *accounts*.
+
+    token: admits programs that send it as a bearer token; empty for none.
+    behind: the host names of an HTTPS reverse proxy. Other host names are then refused.
+    """
+    names = {name.lower() for name in behind}
+
+    async def refused(request: Request, error: Exception) -> Response:
+        assert isinstance(error, PortalError)
+        return json_response({"error": str(error)}, error.status)
+
+    guards = [
+        Middleware(HostGuard, names=names, any_host=not names),
+        Middleware(_SessionGuard, accounts=accounts, token=token),
+    ]
+    app = application([*sign_in_routes(accounts, _COOKIE, names), *routes], guards)
+    app.add_exception_handler(PortalError, refused)
+    return app
+
+
+class _SessionGuard:
+    """Admits sessions and the token; a new route is guarded by default."""
+
+    def __init__(self, app: ASGIApp, accounts: Passwords, token: str) -> None:
+        self._app = app
+        self._accounts = accounts
+        self._token = token
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        answer = await self._refusal(HTTPConnection(scope)) or self._app
+        await answer(scope, receive, send)
+
+    async def _refusal(self, request: HTTPConnection) -> Response | None:
+        scope = request.scope
+        if scope["path"] in _PUBLIC or is_token(bearer_token(request), self._token):
+            return None
+        secret = session_secret(request, _COOKIE)
+        user = await run_in_threadpool(self._accounts.session_row, secret) if secret else None
+        if user is None:
+            if scope["method"] == "GET" and "text/html" in request.headers.get("accept", ""):
+                asked = f"{scope['path']}?{request.url.query}".removesuffix("?")
+                return RedirectResponse(f"/login?{urlencode({'next': asked})}", 303)
+            headers = {"WWW-Authenticate": "Bearer", "X-Sign-In": "/login"}
+            return PlainTextResponse(_REFUSAL, 401, headers=headers)
+        try:
+            if scope["method"] not in ("GET", "HEAD"):
+                check_origin(request)
+        except PortalError as error:
+            return PlainTextResponse(f"{error}\n", error.status)
+        scope["user"] = user["name"]
+        return None

@@ -1,0 +1,113 @@
+"""Keeps a node's HTTP servers in line with the ``[web]`` table."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from edgesdk.config import state_directory
+from edgesdk.errors import EdgeError
+from edgesdk.support.files import free_bytes
+
+if TYPE_CHECKING:
+    from edgesdk.config import WebConfig
+    from edgesdk.node.web_ui import WebParts
+    from edgesdk.runtime import Node
+    from edgesdk.support.snapshot import ClusterView
+    from edgesdk.support.web.server import HttpServer
+
+log = logging.getLogger(__name__)
+_remote_log = logging.getLogger("edgesdk.node.web.remote")
+
+_NEEDED_BYTES = 256 << 10
+_PURPOSES = {
+    "listen": "metrics, health and previews",
+    "remote": "web UI for other computers",
+    "monitoring": "metrics and health",
+}
+
+
+class WebListeners:
+    """The servers of ``[web] listen``, ``remote`` and ``monitoring``. Not thread-safe."""
+
+    def __init__(self, node: Callable[[], Node], cluster: ClusterView) -> None:
+        self._node, self._cluster = node, cluster
+        self._parts: WebParts | None = None
+        self._running: dict[str, tuple[WebConfig, HttpServer]] = {}
+
+    def url(self, key: str) -> str | None:
+        """Returns the address of the server that *key* configures, if it runs."""
+        running = self._running.get(key)
+        return None if running is None else running[1].url
+
+    def start(self) -> None:
+        """Starts the configured servers. Raises EdgeError."""
+        config = self._node().config
+        for key in _PURPOSES:
+            try:
+                self._apply(key, config.web)
+            except EdgeError as error:  # noqa: PERF203
+                # Remote access needs its accounts and certificate, but the cameras do not.
+                if key != "remote" or free_bytes(state_directory(config.node)) > _NEEDED_BYTES:
+                    raise
+                log.error("no remote access until the disk has room and you reload: %s", error)
+
+    def reload(self) -> None:
+        """Applies a changed table. A server whose new settings fail keeps the previous ones."""
+        for key in _PURPOSES:
+            try:
+                self._apply(key, self._node().config.web)
+            except EdgeError as error:  # noqa: PERF203
+                log.error("the web UI stays at its previous address: %s", error)
+
+    def close(self) -> None:
+        while self._running:
+            self._running.popitem()[1][1].close()
+
+    def _apply(self, key: str, web: WebConfig) -> None:
+        before, server = self._running.get(key, (None, None))
+        address = getattr(web, key)
+        if address is None:
+            if server is not None:
+                del self._running[key]
+                server.close()
+            return
+        if self._parts is None:
+            from edgesdk.node.web_ui import WebParts  # needs the extra "web"
+
+            self._parts = WebParts(self._node(), self._cluster)
+        if before is not None and _settings(key, before) == _settings(key, web):
+            if key == "remote" and not web.behind:
+                self._parts.tls(web)  # the certificate may have been renewed
+            return
+        fresh = self._parts.server(key, web)
+        if before is None or server is None:
+            fresh.start()
+        else:
+            self._replace(server, fresh, _port(getattr(before, key)) == _port(address))
+        self._running[key] = web, fresh
+        url = self._parts.announce(web, fresh.url) if key == "remote" else fresh.url
+        # `edgesdk serve` shows the remote address, and hides the other two.
+        (_remote_log if key == "remote" else log).info("%s: %s", _PURPOSES[key], url)
+
+    def _replace(self, server: HttpServer, fresh: HttpServer, same_port: bool) -> None:
+        if not same_port:
+            fresh.start()
+            server.close()
+            return
+        server.close()
+        try:
+            fresh.start()
+        except EdgeError:
+            server.start()
+            raise
+
+
+def _settings(key: str, web: WebConfig) -> object:
+    """Returns the settings that only a new server can apply."""
+    return (web.remote, web.behind) if key == "remote" else getattr(web, key)
+
+
+def _port(address: str) -> str:
+    return address.rpartition(":")[2]

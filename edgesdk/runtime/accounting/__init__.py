@@ -1,0 +1,1 @@
+"""Counts each frame's outcome and latency, also across a crash."""

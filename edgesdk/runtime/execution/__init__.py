@@ -1,0 +1,1 @@
+"""Schedules requests, and runs them in batches on a node's devices."""

@@ -1,0 +1,174 @@
+"""Loads applications into workers, and owns the workers of a node."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+from edgesdk.capture.fork_server import ForkServer
+from edgesdk.config import ApplicationConfig
+from edgesdk.errors import GraphError
+from edgesdk.graph.application import Application, BuiltApplication
+from edgesdk.graph.streams.base import CustomWriter
+from edgesdk.runtime.isolation.graphs import (
+    BuildRequest,
+    CodeAddress,
+    DescribedWriter,
+    rebuild_graph,
+)
+from edgesdk.runtime.isolation.process import ApplicationFailed
+from edgesdk.runtime.isolation.proxies import WorkerCallback, WorkerOperator, WorkerWriter
+from edgesdk.runtime.isolation.supervisor import WorkerSupervisor
+
+# `-m` would put the working directory first in the path.
+_START = (
+    "import sys; sys.path = [p for p in sys.path if p];"
+    "from edgesdk.runtime.isolation.server import main;"
+    "from edgesdk.capture.fork_server import serve_forks; serve_forks(); main()"
+)
+_END_S = 0.5
+
+
+def is_isolated(entry: ApplicationConfig) -> bool:
+    """Returns whether *entry* needs a worker. A script does not: it has its own sandbox."""
+    return entry.isolation == "process" and not entry.app.endswith(".py:script")
+
+
+class IsolatedApplication(Application[Any]):
+    """An application whose function and custom code run in the worker of *supervisor*."""
+
+    def __init__(self, supervisor: WorkerSupervisor, workers: ApplicationWorkers) -> None:
+        found = supervisor.described
+        super().__init__(
+            self._not_here,
+            name=supervisor.name,
+            place=found.place,
+            deadline_ns=found.deadline_ns,
+            weight=found.weight,
+            cameras=found.cameras,
+            exact=found.exact,
+            accuracy=found.accuracy,
+        )
+        self.supervisor = supervisor
+        self._workers = workers
+        self._callbacks: dict[CodeAddress, WorkerCallback] = {}
+
+    def build(self, camera: str = "camera") -> BuiltApplication:
+        supervisor, request = self.supervisor, BuildRequest(camera, self.rate, self.keyframes)
+        try:
+            return rebuild_graph(
+                supervisor.graph(request),
+                self,
+                camera,
+                lambda found, at: WorkerOperator(supervisor, found, CodeAddress(request, at)),
+                self._sink_params,
+            )
+        except (ValueError, LookupError) as error:
+            raise GraphError(f"{self.name}: its worker sent a malformed graph: {error}") from None
+
+    def _sink_params(self, found: DescribedWriter) -> Mapping[str, Any]:
+        if found.kind:
+            writer = self._workers.writer(self.supervisor, found)
+            return {"custom": CustomWriter(found.kind, found.target, writer)}
+        callback = WorkerCallback(self.supervisor, found)
+        return {"function": self._callbacks.setdefault(found.address, callback)}
+
+    def _not_here(self, camera: object) -> NoReturn:
+        raise GraphError(f"{self.name} is isolated, so its function runs only in its worker")
+
+
+class ApplicationWorkers:
+    """Owns the workers of isolated applications. It starts nothing until one is loaded.
+
+    One thread at a time may change it; any may close it. Use it as a context manager, or call
+    :meth:`close`.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._forks = ForkServer(_START, "application workers", {})
+        self._closed = False
+        self._loading: WorkerSupervisor | None = None
+        self._loaded: dict[object, IsolatedApplication] = {}
+        self._writers: dict[tuple[str, str], dict[WorkerSupervisor, CodeAddress]] = {}
+
+    def load(self, name: str, entry: ApplicationConfig) -> IsolatedApplication:
+        """Returns the application of *entry* under *name*, with the settings in its code. Copy it
+        before changing it. It keeps its worker while its file and limits are unchanged.
+
+        Raises GraphError if its import fails, crashes or exceeds a limit, and ConfigError.
+        """
+        limits = entry.memory, entry.timeout, entry.start_timeout, entry.deadline
+        key = name, entry.app, _digest(entry.app), limits
+        found = self._loaded.get(key)
+        if found is None:
+            supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
+            if self._closed:
+                supervisor.close()
+            supervisor.load()
+            found = IsolatedApplication(supervisor, self)
+            with self._lock:
+                self._loaded = {**self._loaded, key: found}
+        return found
+
+    def keep(self, applications: Iterable[Application[Any]], *, lift: bool = False) -> None:
+        """Marks *applications* as running, and stops the workers of all others. *lift* ends their
+        quarantine."""
+        wanted = {one.supervisor for one in applications if isinstance(one, IsolatedApplication)}
+        with self._lock:
+            before = self._loaded
+            self._loaded = {key: one for key, one in before.items() if one.supervisor in wanted}
+            for declared in self._writers.values():
+                for supervisor in declared.keys() - wanted:
+                    del declared[supervisor]
+        gone = [one.supervisor for one in before.values() if one.supervisor not in wanted]
+        ending = [worker for supervisor in gone for worker in supervisor.close()]
+        for supervisor in wanted:
+            supervisor.install()
+            if lift:
+                supervisor.lift_quarantine()
+        until = time.monotonic() + _END_S
+        for worker in ending:
+            worker.wait(max(0.0, until - time.monotonic()))
+        if not any(supervisor.has_workers for supervisor in wanted):
+            self._forks.close()
+
+    def writer(self, supervisor: WorkerSupervisor, found: DescribedWriter) -> WorkerWriter:
+        """Returns a proxy for a writer, which any application with its destination can serve."""
+        key = found.kind, found.target
+        with self._lock:
+            self._writers.setdefault(key, {}).setdefault(supervisor, found.address)
+        return WorkerWriter(found, partial(self._writer_of, key))
+
+    def close(self) -> None:
+        """Stops all workers and their children. Idempotent."""
+        self._closed = True
+        if self._loading is not None:
+            self._loading.close()  # an import that hangs must not delay the shutdown
+        self.keep(())
+
+    def __enter__(self) -> ApplicationWorkers:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _writer_of(self, key: tuple[str, str]) -> tuple[WorkerSupervisor, CodeAddress]:
+        with self._lock:
+            declared = list(self._writers[key].items())
+        if not declared:
+            raise ApplicationFailed("its application is no longer isolated; restart the node")
+        return min(declared, key=lambda one: one[0].health().state == "quarantined")
+
+
+def _digest(address: str) -> str:
+    file = address.rpartition(":")[0]
+    try:
+        return hashlib.sha256(Path(file).read_bytes()).hexdigest() if file.endswith(".py") else ""
+    except OSError:
+        return ""  # the worker reports it

@@ -1,0 +1,108 @@
+"""Holds the agent's end of a channel to a worker, and the shared memory for its frames."""
+
+from __future__ import annotations
+
+import fcntl
+import math
+import mmap
+import os
+import socket
+import struct
+import weakref
+from typing import Any
+
+import numpy as np
+
+from edgesdk.core.images import TensorFormat
+from edgesdk.core.yuv import Plane, YuvImage
+from edgesdk.graph.frames import FrameView
+from edgesdk.support.files import memory_file
+
+# From linux/fcntl.h; conda-forge's Python lacks them.
+_F_ADD_SEALS, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 2, 4
+
+
+class WorkerChannel:
+    """Connects one thread to the worker, with a shared buffer for its frames."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+        self._seconds: float | None = None
+        connection.setblocking(True)
+        self._buffer: mmap.mmap | None = None
+        self._holds: object = None
+        self._was_retained = False
+        weakref.finalize(self, connection.close)
+
+    def limit(self, seconds: float | None) -> None:
+        """Limits each wait of the socket, which then raises BlockingIOError. Unlike ``settimeout``,
+        this costs no system calls while the limit stays the same."""
+        if seconds != self._seconds:
+            self._seconds = seconds
+            whole, part = divmod(0 if seconds is None else max(1, round(seconds * 1e6)), 1_000_000)
+            for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+                self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
+
+    def share(
+        self, arguments: list[Any], frames: dict[int, tuple[Any, ...]], *, convert: bool
+    ) -> int | None:
+        """Writes the frames among *arguments* to the buffer, and moves them to *frames* as the
+        fields of a SharedFrame, by position.
+
+        *convert*: only this call reads the frame, and as BGR, so converting it into the buffer
+        saves a copy. Returns the descriptor of a new buffer, which the caller sends and closes.
+        """
+        views = [(i, one) for i, one in enumerate(arguments) if isinstance(one, FrameView)]
+        if not views:
+            return None
+        layouts: dict[int, tuple[tuple[int, tuple[int, ...]], ...]] = {}
+        copies, size = [], 0
+        for position, view in views:
+            source = view.source
+            token = view.serial or -id(source)
+            planes, yuv = [source], (0, 0)
+            if isinstance(source, YuvImage) and (self._was_retained or not convert):
+                planes = [source.luma, source.u, source.v]
+                yuv = int(source.colour_space), int(source.colour_range)
+            if token not in layouts:
+                layouts[token] = ()
+                for plane in planes:
+                    layouts[token] += ((size, plane.shape),)
+                    copies.append((size, plane))
+                    size += -(-math.prod(plane.shape) // 64) * 64
+            arguments[position] = None
+            frames[position] = token, layouts[token], yuv, view.colour, view.box
+        descriptor = None
+        if self._buffer is None or len(self._buffer) < size:
+            descriptor = self._allocate(max(size, 1))
+        # The previous operator may have had the same frame. An array's id does not prove that.
+        if descriptor is not None or min(layouts) < 0 or self._holds != layouts:
+            for offset, plane in copies:
+                _write(plane, np.ndarray(plane.shape, np.uint8, self._buffer, offset))
+            self._holds = layouts
+        return descriptor
+
+    def abandon_buffer(self) -> None:
+        """Leaves the buffer to the application, which has retained a frame. A new buffer per frame
+        is expensive, so from now on YUV frames are converted by the worker, into its own memory."""
+        self._buffer, self._was_retained = None, True
+
+    def _allocate(self, size: int) -> int:
+        descriptor = memory_file("edgesdk-frame")
+        try:
+            os.ftruncate(descriptor, size)
+            # If the worker could shrink the buffer, the agent's next write would raise SIGBUS.
+            fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW)
+            self._buffer = mmap.mmap(descriptor, size)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+
+def _write(source: Plane | YuvImage, out: Plane) -> None:
+    if isinstance(source, YuvImage):
+        whole = 0, 0, out.shape[1], out.shape[0]
+        TensorFormat(*whole[2:], "BGR").fill(out[None], [(source.planes(), whole, whole)])
+    else:
+        out[...] = source

@@ -1,0 +1,239 @@
+"""Describes an application and its graph as data, so that the agent need not import its code."""
+
+from __future__ import annotations
+
+import hashlib
+import linecache
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from edgesdk.graph.application import Application, BuiltApplication, DeclaredOutput
+from edgesdk.graph.custom import Operator
+from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
+from edgesdk.graph.place import Place
+from edgesdk.graph.source_digest import SourceIdentity
+from edgesdk.runtime.isolation.values import pack_data, unpack_data
+from edgesdk.sinks import RecordWriter
+
+_Index = Annotated[int, msgspec.Meta(ge=0)]
+_MAX_PARTS = 10_000
+
+
+class BuildRequest(NamedTuple):
+    """Holds everything besides the application's code that its graph depends on."""
+
+    camera: str
+    rate: float | None
+    keyframes: bool
+
+
+class CodeAddress(NamedTuple):
+    """Locates a custom operator or sink in any worker: the *index* of its node or sink in the
+    graph of *build*."""
+
+    build: BuildRequest
+    position: _Index
+
+
+class DescribedApplication(msgspec.Struct, frozen=True):
+    """Holds the settings of ``@edge.app``."""
+
+    place: Place
+    deadline_ns: Annotated[int, msgspec.Meta(gt=0)]
+    weight: Annotated[float, msgspec.Meta(gt=0, le=1e6)]
+    cameras: tuple[str, ...] | None
+    exact: bool
+    accuracy: Annotated[float, msgspec.Meta(gt=0, le=1)]
+
+
+class DescribedOperator(msgspec.Struct, frozen=True):
+    """Holds what the agent must know of a custom operator. *views* tells for each input whether it
+    is passed as a FrameView; *announced* names the value class of its return annotation."""
+
+    name: str
+    version: int
+    identity: SourceIdentity
+    file_digest: str
+    stateful: bool
+    place: Place
+    announced: str
+    views: tuple[bool, ...]
+
+
+class DescribedWriter(msgspec.Struct, frozen=True):
+    """Holds the attributes of a ``to_sink`` writer; a ``to_callback`` function has only a *target*.
+
+    *encodes*: it has its own ``route`` or ``encode``.
+    """
+
+    address: CodeAddress
+    target: str
+    kind: str = ""
+    encodes: bool = False
+    writes_file: bool = False
+    secrets: frozenset[str] = frozenset()
+    batch_records: int = RecordWriter.batch_records
+    batch_bytes: int = RecordWriter.batch_bytes
+    longest_pause_s: float = RecordWriter.longest_pause_s
+
+
+class _Node(msgspec.Struct, frozen=True):
+    kind: str
+    role: Role
+    place: Place
+    gives: str
+    inputs: list[_Index]
+    selectors: list[_Index]
+    params: Any
+    model: str | None
+    custom: DescribedOperator | None
+    written: str
+
+
+class _Sink(msgspec.Struct, frozen=True):
+    kind: str
+    params: Any
+    code: DescribedWriter | None
+    node: _Index
+    selectors: list[_Index]
+    name: str | None
+    place: Place
+
+
+class DescribedGraph(msgspec.Struct, frozen=True):
+    """Holds a graph; each node follows those that it refers to."""
+
+    nodes: Annotated[list[_Node], msgspec.Meta(max_length=_MAX_PARTS)]
+    outputs: Annotated[dict[str, tuple[_Index, list[_Index]]], msgspec.Meta(min_length=1)]
+    sinks: Annotated[list[_Sink], msgspec.Meta(max_length=_MAX_PARTS)]
+
+    @property
+    def frame_readers(self) -> int:
+        """Returns how many custom operators read frames."""
+        custom = [node for node in self.nodes if node.custom is not None]
+        return sum(any(self.nodes[i].gives == "frames" for i in node.inputs) for node in custom)
+
+    @property
+    def has_code(self) -> bool:
+        """Returns whether running the graph needs a worker."""
+        return any(n.custom for n in self.nodes) or any(sink.code for sink in self.sinks)
+
+
+def describe_application(found: Application[Any]) -> DescribedApplication:
+    return DescribedApplication(
+        found.place, found.deadline_ns, found.weight, found.cameras, found.exact, found.accuracy
+    )
+
+
+def nodes_of(built: BuiltApplication) -> list[GraphNode]:
+    """Returns the nodes of *built*, each after those that it refers to."""
+    ends: list[DeclaredOutput | DeclaredSink] = [*built.outputs.values(), *built.sinks]
+    waiting = [node for end in ends for node in (end.node, *end.selectors)][::-1]
+    found: dict[GraphNode, None] = {}
+    while waiting:
+        needed = [n for n in (*waiting[-1].inputs, *waiting[-1].selectors) if n not in found]
+        if needed:
+            waiting += needed
+        else:
+            found.setdefault(waiting.pop())
+    return list(found)
+
+
+def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> DescribedGraph:
+    """Describes *built*, whose sinks have these *addresses*."""
+    index = {node: number for number, node in enumerate(nodes_of(built))}
+
+    def indices(nodes: tuple[GraphNode, ...]) -> list[int]:
+        return [index[node] for node in nodes]
+
+    nodes = [
+        _Node(
+            *(node.kind, node.role, node.place, node.gives),
+            *(indices(node.inputs), indices(node.selectors)),
+            params=pack_data(dict(node.params)),
+            model=node.model,
+            custom=None if node.custom is None else _operator(node.custom, len(node.inputs)),
+            written=node.written,
+        )
+        for node in index
+    ]
+    sinks = []
+    for sink, address in zip(built.sinks, addresses, strict=True):
+        code = _writer(sink, address)
+        params = None if code else pack_data(dict(sink.params))
+        where = index[sink.node], indices(sink.selectors)
+        sinks.append(_Sink(sink.kind, params, code, *where, sink.name, sink.place))
+    outputs = {name: (index[o.node], indices(o.selectors)) for name, o in built.outputs.items()}
+    return DescribedGraph(nodes, outputs, sinks)
+
+
+def _operator(custom: Operator[Any, Any], inputs: int) -> DescribedOperator:
+    announced = "" if custom.announced is None else custom.announced.__name__
+    views = tuple(map(custom.takes_view, range(inputs)))
+    return DescribedOperator(
+        custom.name,
+        custom.version,
+        custom.identity,
+        file_digest(custom),
+        custom.stateful,
+        custom.place,
+        announced,
+        views,
+    )
+
+
+def file_digest(custom: Operator[Any, Any]) -> str:
+    """Returns the SHA-256 of the file that defines an operator."""
+    return hashlib.sha256("".join(linecache.getlines(custom.place.file)).encode()).hexdigest()
+
+
+def _writer(sink: DeclaredSink, address: CodeAddress) -> DescribedWriter | None:
+    if sink.kind == "callback":
+        function = sink.params["function"]
+        return DescribedWriter(address, getattr(function, "__qualname__", type(function).__name__))
+    if sink.kind != "sink":
+        return None
+    writer = sink.params["custom"].writer
+    encodes = any(
+        getattr(type(writer), name, usual) is not usual
+        for name, usual in (("route", RecordWriter.route), ("encode", RecordWriter.encode))
+    )
+    names = "writes_file", "secrets", "batch_records", "batch_bytes", "longest_pause_s"
+    given = {name: getattr(writer, name) for name in names if hasattr(writer, name)}
+    return DescribedWriter(address, writer.target, writer.kind, encodes, **given)
+
+
+def rebuild_graph(
+    graph: DescribedGraph,
+    application: Application[Any],
+    camera: str,
+    operator: Callable[[DescribedOperator, int], Operator[Any, Any]],
+    sink_params: Callable[[DescribedWriter], Mapping[str, Any]],
+) -> BuiltApplication:
+    """Returns the graph that *graph* describes, with the proxies that *operator* (given the node's
+    position) and *sink_params* create. Raises ValueError and LookupError if it is malformed."""
+    build = Build(application.name, camera, application.place)
+    nodes: list[GraphNode] = []
+
+    def at(indices: list[int]) -> tuple[GraphNode, ...]:
+        return tuple(nodes[index] for index in indices)
+
+    for position, one in enumerate(graph.nodes):
+        nodes.append(
+            GraphNode(
+                *(one.kind, one.role, build, one.place, one.gives),
+                *(at(one.inputs), at(one.selectors)),
+                params=unpack_data(one.params),
+                model=one.model,
+                custom=None if one.custom is None else operator(one.custom, position),
+                written=one.written,
+            )
+        )
+    for sink in graph.sinks:
+        params = unpack_data(sink.params) if sink.code is None else sink_params(sink.code)
+        where = nodes[sink.node], at(sink.selectors)
+        build.sinks.append(DeclaredSink(sink.kind, params, *where, sink.name, sink.place))
+    outputs = {name: DeclaredOutput(nodes[i], at(s)) for name, (i, s) in graph.outputs.items()}
+    return BuiltApplication(application, camera, outputs, tuple(build.sinks))

@@ -1,0 +1,166 @@
+"""Runs as the parent of a worker: enforces its limits, and ends every process that it started.
+
+The keeper runs none of the application's code, so it works while the worker hangs. It adopts
+orphans, so a child cannot escape by a double fork or a new session.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import resource
+import select
+import signal
+import socket
+import time
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+
+from edgesdk.inference.host import proportional_bytes
+from edgesdk.runtime.isolation.protocol import (
+    MAX_EVENT_BYTES,
+    WorkerEnded,
+    WorkerSettings,
+    WorkerStarted,
+)
+from edgesdk.support.durations import format_size
+
+MAX_PROCESSES = 256
+_LOOK_S = 0.2
+_GRACE_S = 0.3  # for the exit handlers of a worker that the agent has stopped
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def fork_worker(control: socket.socket) -> None:
+    """Forks, and returns only in the child: the worker. The caller becomes its keeper."""
+    settings = msgspec.msgpack.decode(control.recv(MAX_EVENT_BYTES), type=WorkerSettings)
+    libc = ctypes.CDLL(None)
+    libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    worker = os.fork()
+    if worker:
+        _keep(worker, control, settings)
+    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    os.setpgid(0, 0)  # so that signalling its own process group does not reach the keeper
+    with contextlib.suppress(OSError):  # when memory runs out, the kernel ends it before the agent
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    with contextlib.suppress(OSError, ValueError):  # each retained frame buffer holds a descriptor
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def _keep(worker: int, control: socket.socket, settings: WorkerSettings) -> NoReturn:
+    reason = "was stopped"
+    try:
+        # A service manager signals all processes at once, but the agent still has frames to finish.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        control.send(msgspec.msgpack.encode(WorkerStarted(worker)))
+        reason = _watch(worker, control, settings)
+    finally:
+        _kill_descendants()
+        with contextlib.suppress(OSError):
+            control.send(msgspec.msgpack.encode(WorkerEnded(reason)))
+        os._exit(0)
+
+
+def _watch(worker: int, control: socket.socket, settings: WorkerSettings) -> str:
+    """Returns why the worker has ended or must end."""
+    awake, wake = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    events = select.poll()
+    events.register(awake, select.POLLIN)
+    events.register(control, select.POLLRDHUP)
+    stop_at, look_at = float("inf"), 0.0
+    while (now := time.monotonic()) < stop_at:
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == worker:
+                return _describe_exit(os.waitstatus_to_exitcode(ended[1]))
+        if now >= look_at:
+            look_at = now + _LOOK_S
+            if excess := _excess(settings.memory):
+                return excess
+            if not os.path.exists(f"/proc/{settings.agent}"):
+                break  # a child of the agent may keep its end of the socket open
+        for descriptor, _ in events.poll((min(look_at, stop_at) - now) * 1000):
+            if descriptor == awake:
+                os.read(awake, 4096)
+            else:
+                events.unregister(control)
+                stop_at = time.monotonic() + _GRACE_S
+    return "was stopped"
+
+
+def _describe_exit(code: int) -> str:
+    if code >= 0:
+        return f"exited with code {code}"
+    names = {int(number): number.name for number in signal.Signals}
+    return f"was terminated by {names.get(-code, f'signal {-code}')}"
+
+
+def _excess(memory: int) -> str:
+    """Returns which limit the worker and its children exceed, or an empty text."""
+    processes = _descendants()
+    if len(processes) > MAX_PROCESSES:
+        return f"started more than {MAX_PROCESSES} processes"
+    # The resident size is cheap to read, but counts pages that are shared after a fork repeatedly.
+    if sum(map(_resident_bytes, processes)) <= memory:
+        return ""
+    used = sum(proportional_bytes(pid) or _resident_bytes(pid) for pid in processes)
+    if used <= memory:
+        return ""
+    return f"exceeded its memory limit of {format_size(memory)} (the setting memory)"
+
+
+def _resident_bytes(pid: int) -> int:
+    fields = _read(f"/proc/{pid}/statm").split()
+    return int(fields[1]) * resource.getpagesize() if fields else 0
+
+
+def _descendants() -> list[int]:
+    own = os.getpid()
+    parents = None if os.path.exists(f"/proc/{own}/task/{own}/children") else _children_by_parent()
+    found = [own]
+    for pid in found:
+        found += _children(pid) if parents is None else parents.get(pid, ())
+    return found[1:]
+
+
+def _children(pid: int) -> list[int]:
+    try:
+        threads = os.listdir(f"/proc/{pid}/task")
+    except OSError:
+        return []
+    return [int(one) for t in threads for one in _read(f"/proc/{pid}/task/{t}/children").split()]
+
+
+def _children_by_parent() -> dict[int, list[int]]:
+    """Reads all processes, for kernels without CONFIG_PROC_CHILDREN."""
+    found: dict[int, list[int]] = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        if fields := _read(f"/proc/{name}/stat").rpartition(b")")[2].split():
+            found.setdefault(int(fields[1]), []).append(int(name))
+    return found
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read()
+    except OSError:  # the process has ended
+        return b""
+
+
+def _kill_descendants() -> None:
+    """Kills until no child is left, because one may fork meanwhile."""
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            for pid in _descendants():
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+            time.sleep(0.002)

@@ -1,0 +1,1 @@
+"""Chooses, loads and measures a node's models."""

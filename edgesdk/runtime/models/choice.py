@@ -1,0 +1,144 @@
+"""Compiles a node's applications with the models chosen for their requirements."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import wait
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import TypeVar
+
+from edgesdk.errors import ConfigError, ModelError, NetworkUnavailable
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.choices import ModelChoices, read_choices, write_choices
+from edgesdk.models.remote import in_daemon_thread
+from edgesdk.runtime.models.manager import Progress, download_progress, no_progress
+from edgesdk.runtime.node_spec import NodeSpec, Pairs
+
+log = logging.getLogger(__name__)
+
+# In the history's folder, so that the choices move with the values that depend on them.
+_COPY = "model-choices.json"
+_DISK_S = 2.0
+_Result = TypeVar("_Result")
+
+
+def compile_with_choices(
+    spec: NodeSpec,
+    since: Pairs,
+    registry: ModelRegistry,
+    progress: Progress = no_progress,
+    cancel: threading.Event | None = None,
+    *,
+    archive: Path | None = None,
+    warn: Callable[[str], object] = lambda warning: None,
+) -> ExecutionPlan:
+    """Compiles *spec*, and records the models of its requirements: see
+    :meth:`ModelRegistry.choosing`, which may download them.
+
+    archive: a history that is only read, in place of the one that *spec* records to.
+    warn: receives a warning for each requirement that uses a fallback model.
+    Raises as :meth:`NodeSpec.compile`; also NetworkUnavailable and Cancelled.
+    """
+    own = spec.config.history
+    history = archive or (Path(own.path) if own else None)
+    pinned = _pinned_models(spec)
+    used: dict[str, str] = {}  # model names by reference
+
+    @cache
+    def stored() -> Mapping[str, str] | None:
+        return {} if history is None else _unless_hung(partial(_read_copy, history))
+
+    downloading = download_progress(progress, cancel or threading.Event())
+    with registry.choosing(downloading, stored=stored, pinned=pinned) as choose:
+
+        def resolve(reference: str) -> ModelCard:
+            card = choose(reference)
+            used[reference.partition("@")[0]] = card.name.partition("@")[0]
+            return card
+
+        # Applications without cameras here run operators for peers, whose ids depend on the model.
+        with suppress(ModelError, NetworkUnavailable):
+            spec.idle(resolve)
+        plan = spec.compile(resolve, since)
+    for reference, name in used.items():
+        warning = fallback_warning(registry, reference, name, is_pinned=reference in pinned)
+        if pinned.get(reference, name) != name:
+            warning = (
+                f'"{reference}" uses {name}, because this node has no model {pinned[reference]} '
+                "that meets it; add that one with edgesdk models add"
+            )
+            log.warning("%s", warning)
+        if warning:
+            warn(warning)
+    if history is not None and archive is None:
+        try:
+            chosen = {key: name for key, name in registry.choices().items() if key in used}
+            if chosen:
+                _unless_hung(partial(_update_copy, history, chosen))
+        except ModelError as error:
+            log.warning("the model choices could not be copied to the history: %s", error)
+    return plan
+
+
+def fallback_warning(
+    registry: ModelRegistry, requirement: str, model: str, *, is_pinned: bool = False
+) -> str:
+    """Returns a warning with its remedy if *requirement* uses *model* as a fallback, else an empty
+    text. is_pinned: the application's ``models`` key names the model."""
+    preferred = registry.preferred_to_fallback(requirement, model)
+    if not preferred:
+        return ""
+    warning = f'"{requirement}" uses the fallback model {model} instead of {preferred}. '
+    command = ["edgesdk", "models", "choose", requirement]
+    if is_pinned:
+        return warning + f"To switch, run this on its manager and restart it: {shlex.join(command)}"
+    if registry.cache != Path(os.path.expanduser("~/.cache/edgesdk")):
+        command += ["--cache", str(registry.cache)]
+    return warning + (
+        f"To switch, run this, then reload or restart (add {model} to keep it without this "
+        f"warning): {shlex.join(command)}"
+    )
+
+
+def _pinned_models(spec: NodeSpec) -> dict[str, str]:
+    """Merges the applications' ``models`` keys. Raises ConfigError if they conflict."""
+    pinned: dict[str, str] = {}
+    for name, app in spec.config.apps.items():
+        for requirement, model in (app.models or {}).items():
+            if pinned.setdefault(requirement, model) != model:
+                raise ConfigError(
+                    f"application {name}: models names {model} for {requirement!r}, but another "
+                    f"application names {pinned[requirement]}; a node uses one model for it"
+                )
+    return pinned
+
+
+def _read_copy(history: Path) -> Mapping[str, str] | None:
+    """See :data:`~edgesdk.models.choices.StoredChoices`."""
+    try:
+        if (copy := read_choices(history / _COPY)) is not None:
+            return copy.chosen
+        return None if any(history.glob("*/????-??-??")) else {}
+    except (ModelError, OSError) as error:
+        log.warning("the history's copy of the model choices is not used: %s", error)
+        return None
+
+
+def _update_copy(history: Path, chosen: dict[str, str]) -> None:
+    before = (read_choices(history / _COPY) or ModelChoices()).chosen
+    if not chosen.items() <= before.items():
+        write_choices(history / _COPY, ModelChoices(chosen=before | chosen))
+
+
+def _unless_hung(work: Callable[[], _Result]) -> _Result | None:
+    """Returns the result of *work*, or None if the disk does not respond: analysis goes on without
+    the history."""
+    ended = in_daemon_thread(work, "model-choices")
+    return ended.result() if wait([ended], _DISK_S).done else None

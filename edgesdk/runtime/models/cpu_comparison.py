@@ -1,0 +1,196 @@
+"""Compares an accelerator's variant of a model with the card's variant for the CPU.
+
+Coral, Hailo and Rockchip devices have no self-test, so this is their only evidence. Their variants
+are quantised, which leaves three outcomes: the results agree, they are wrong beyond what
+quantisation can explain, or they lie in between. Only wrong results take a device out of service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from edgesdk.errors import CardError, DeviceUnavailable, EdgeError
+from edgesdk.inference import Backend, Device, Session, discover, open_session
+from edgesdk.inference.backend import PROCESSOR
+from edgesdk.inference.selftest import self_test_of
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import Classify, Variant
+from edgesdk.models.validation import verify
+from edgesdk.models.validation.probe import ProbeBox, same_object
+from edgesdk.models.validation.verify import GoldenDocument, GoldenOutput, VerifyResult
+
+# Quantisation does not move a score from above the first to below the second.
+_CONFIDENT, _TRACE = 0.5, 0.05
+# Nor does it round a score above this to zero.
+_VISIBLE = 0.25
+# The limits of the RMS error, as fractions of the reference's standard deviation and of its range.
+_OF_DEVIATION, _OF_RANGE = 0.7, 0.1
+_TO_CONFIRM = "to confirm it, set golden.input in the card to an image from your camera"
+_DISTANCES = (3, 6)
+
+
+class _Reference(NamedTuple):
+    """The expected result, if there is one, for the test image at *distance*."""
+
+    result: GoldenDocument | None
+    distance: int = 1
+
+
+def compare_with_cpu(card: ModelCard, file: Path, backend: Backend, device: str) -> VerifyResult:
+    """Runs the variant of *card* at *file* on one device, and compares it with the CPU.
+
+    The outcome is ``disagrees`` for results that nodes refuse, and ``runs``, with the reason and
+    the remedy, if the comparison proves nothing. Raises CardError if the golden file is wrong.
+    """
+    variant = next(v for v in card.variants if card.model_file(v).path == file)
+    reference, distance = _reference(card, backend.name)
+    verdict = verify.run_variant(card, variant, backend, device, distance=distance)
+    verdict = replace(verdict, device=device)
+    if verdict.outcome != "runs":
+        return verdict
+    if reference is None:
+        return replace(verdict, detail="add a variant for the CPU to its card")
+    if fault := gross_fault(card, reference, verdict):
+        return replace(verdict, outcome="disagrees", detail=fault)
+    if any(box.score >= verify.EVIDENT for box in reference.detections or ()):
+        # Quantisation may move the many rows without an object by any amount.
+        reference = msgspec.structs.replace(reference, outputs={})
+    verdict = verify.judged(card, verdict, reference, verify.TOLERANCE)
+    if verdict.outcome == "disagrees":
+        detail = f"it {verdict.detail}, which quantisation may explain; {_TO_CONFIRM}"
+        return replace(verdict, outcome="runs", detail=detail)
+    return verdict if verdict.outcome == "agrees" else replace(verdict, outcome="runs")
+
+
+class CpuComparison:
+    """Keeps a node's devices from running models whose results are wrong on them. Not thread-safe.
+
+    It remembers its refusals, because a node looks for unused devices periodically.
+    """
+
+    def __init__(self) -> None:
+        self._refused: dict[tuple[str, str, str, str], str] = {}
+        self._latest: tuple[tuple[str, str], _Reference] = ("", ""), _Reference(None)
+
+    def require_correct(
+        self,
+        card: ModelCard,
+        variant: Variant,
+        backend: Backend,
+        device: Device,
+        session: Session | None = None,
+    ) -> None:
+        """Raises DeviceUnavailable if *variant* gave wrong results on *device*, earlier or now in
+        *session*. Devices with a self-test, and cards without a reference, are not compared.
+        """
+        key = card.digest, variant.file, backend.name, device.name
+        is_local = device.kind not in ("cpu", "other")
+        if session is not None and is_local and self_test_of(backend, device.name) is None:
+            try:
+                if fault := self._fault(card, variant, backend.name, session):
+                    self._refused[key] = fault
+            except CardError:  # a golden file is missing, which `models verify` reports
+                return
+        if key in self._refused:
+            raise DeviceUnavailable(
+                f"{variant.file} gives wrong results on {device.name}: {self._refused[key]}; "
+                "check its conversion and its card, then see: edgesdk doctor",
+                backend=backend.name,
+                device=device.name,
+            )
+
+    def _fault(self, card: ModelCard, variant: Variant, backend: str, session: Session) -> str:
+        if self._latest[0] != (card.digest, backend):  # the cores of one NPU share a reference
+            self._latest = (card.digest, backend), _reference(card, backend)
+        reference, distance = self._latest[1]
+        if reference is None:
+            return ""
+        return gross_fault(card, reference, verify.measure(card, variant, session, distance))
+
+
+def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResult) -> str:
+    """Describes how *verdict* differs from *reference* by more than quantisation can explain;
+    empty if it does not.
+    """
+    expected, found = reference.detections, verdict.detections
+    if expected is None or found is None:
+        for role, output in reference.outputs.items():
+            if _is_unrelated(output, verdict.outputs.get(role), isinstance(card.decode, Classify)):
+                return f"its output {role!r} is far from that of {reference.made_by}"
+        return ""
+    # Built-in NMS drops the low scores, so only raw scores can show that a model is blind.
+    has_raw_scores = verdict.outputs and not isinstance(card.decode, verify.BUILT_IN_NMS)
+    missed = _unconfirmed(expected, found, _VISIBLE if has_raw_scores and not found else _CONFIDENT)
+    invented = _unconfirmed(found, expected, _CONFIDENT)
+    if not (odd := missed or invented):
+        return ""
+    name = card.labels.get(odd.label_id) or f"class {odd.label_id}"
+    if missed:
+        return f"it misses every object that {reference.made_by} detects ({name}, {odd.score:.2f})"
+    return f"it detects only objects that {reference.made_by} does not ({name}, {odd.score:.2f})"
+
+
+def _unconfirmed(
+    ours: Sequence[ProbeBox], theirs: Sequence[ProbeBox], least: float
+) -> ProbeBox | None:
+    """Returns the best of *ours* from the score *least*, if *theirs* has no trace of any such."""
+    confident = [box for box in ours if box.score >= least]
+    is_confirmed = any(
+        other.label_id == one.label_id and other.score >= _TRACE and same_object(one.box, other.box)
+        for one in confident
+        for other in theirs
+    )
+    return confident[0] if confident and not is_confirmed else None
+
+
+def _is_unrelated(expected: GoldenOutput, found: GoldenOutput | None, is_scores: bool) -> bool:
+    if found is None or found.shape != expected.shape:
+        return False  # a variant may lay out its outputs differently
+    if len(found.samples) != len(expected.samples) or not expected.high > expected.low:
+        return False
+    error = np.subtract(found.samples, expected.samples)
+    if not np.isfinite(error).all():
+        return True
+    if is_scores and np.abs(error).max() <= _CONFIDENT:  # uncertain classes may swap places
+        return found.high == found.low and expected.high - expected.low > _VISIBLE
+    limit = max(
+        _OF_DEVIATION * np.std(expected.samples), _OF_RANGE * (expected.high - expected.low)
+    )
+    return bool(found.high == found.low or np.sqrt(np.mean(error**2)) > limit)
+
+
+def _reference(card: ModelCard, backend: str) -> _Reference:
+    """Returns the result of a variant on the CPU; without one, golden outputs that a backend other
+    than *backend* recorded. Raises CardError if the golden file is wrong.
+    """
+    for variant in filter(card.is_present, card.variants):
+        for entry in discover():
+            if entry.name == backend or entry.name not in variant.backends:
+                continue
+            if entry.backend is not None and entry.probe().available:
+                with suppress(EdgeError):
+                    return _on_cpu(card, variant, entry.backend)
+    golden = verify.load_golden(card)
+    return _Reference(None if golden is None or golden.made_by.split(" ")[0] == backend else golden)
+
+
+def _on_cpu(card: ModelCard, variant: Variant, backend: Backend) -> _Reference:
+    """Runs *variant* on the test image in which it detects most confidently. Raises EdgeError."""
+    has_own_image = card.document.golden is not None and card.document.golden.input is not None
+    card.check_file(variant)
+    session = open_session(backend, card.model_file(variant), PROCESSOR)
+    try:
+        results = {1: verify.measure(card, variant, session)}
+        if results[1].detections is not None and not has_own_image:
+            results |= {far: verify.measure(card, variant, session, far) for far in _DISTANCES}
+    finally:
+        session.unload()
+    best = max(results, key=lambda far: max([0, *(b.score for b in results[far].detections or ())]))
+    return _Reference(verify.golden_of(replace(results[best], backend_version="on the CPU")), best)

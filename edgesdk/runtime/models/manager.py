@@ -1,0 +1,390 @@
+"""Loads and unloads a node's models, for its applications and for its peers."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from typing import TYPE_CHECKING
+
+from edgesdk.config import NodeConfig
+from edgesdk.errors import BackendError, Cancelled, EdgeError, UsageError
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.inference.artifacts import ArtifactCache
+from edgesdk.inference.discovery import declare_devices
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.runtime.execution.request import MAX_GROUP, Execution
+from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
+from edgesdk.runtime.models.session import BATCHES, KnownModel, LoadedModel, ModelLoader
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.executor_pool import ExecutorPool
+    from edgesdk.support.snapshot import PoolDevice
+
+Progress = Callable[[str, float | None], None]
+"""Receives the current activity and its completed fraction (None if unknown)."""
+
+log = logging.getLogger(__name__)
+
+# The assumed duration of a load that has not been timed.
+_FIRST_GUESS_NS = 5_000_000_000
+SEEK_S = 30.0
+# Python aborts if it exits while a thread is in a runtime's native code, so an exiting program
+# waits this long. `edgesdk run` does not wait.
+EXIT_S = 30.0  # a small board needs ten seconds to compile a model
+Loaded = Callable[["LoadedModel | EdgeError"], None]
+
+
+def no_progress(what: str, part: float | None) -> None:
+    """A :data:`Progress` callback that does nothing."""
+
+
+def open_sessions(registry: ModelRegistry, config: NodeConfig, *, parallel: int = 1) -> ModelLoader:
+    """Returns a loader for the models of the node that *config* describes."""
+    declare_devices(config.devices)
+    return ModelLoader(
+        threads=config.threads or 0,
+        parallel=parallel,
+        backends=config.backends,
+        store=ArtifactCache(registry.cache / "artefacts"),
+        speeds=registry.cache / "speeds.json",
+    )
+
+
+def download_progress(
+    progress: Progress, cancel: threading.Event
+) -> Callable[[str, int, int | None], None]:
+    """Returns a download's callback, which reports to *progress* or raises Cancelled."""
+
+    def tell(what: str, done: int, total: int | None) -> None:
+        _check(cancel)
+        progress(f"fetching {what}", done / total if total else None)
+
+    return tell
+
+
+def _check(cancel: threading.Event) -> None:
+    if cancel.is_set():
+        raise Cancelled("stopped before the first frame")
+
+
+def prepare_models(
+    plan: ExecutionPlan,
+    load: Callable[..., KnownModel],
+    registry: ModelRegistry,
+    progress: Progress,
+    cancel: threading.Event,
+    *,
+    standing: bool = False,
+) -> dict[str, KnownModel]:
+    """Downloads the missing models of *plan*, and loads all with *load* (see
+    :meth:`ModelManager.own`). Returns them by card digest.
+
+    A *standing* node loads every batch size, because future streams are unknown. Raises ModelError,
+    BackendError, Cancelled or NetworkUnavailable; models that were already loaded stay loaded.
+    """
+    cards = {o.card_digest or "": o.model for o in plan.operators if isinstance(o.model, ModelCard)}
+    missing = [card for card in cards.values() if not any(map(card.is_present, card.variants))]
+    if missing:
+        registry.pull(missing, download_progress(progress, cancel))
+    loaded = {}
+    for digest, card in cards.items():
+        _check(cancel)
+        progress(f"loading {card.name}", None)
+        loaded[digest] = load(
+            card,
+            batches=BATCHES if standing else _batches_wanted(plan, digest),
+            progress=lambda part, word: progress(word, part),
+            cancel=cancel,
+        )
+    return loaded
+
+
+def _batches_wanted(plan: ExecutionPlan, digest: str) -> tuple[int, ...]:
+    """Returns the batch sizes that the model of the card *digest* may need: 1 for one stream of
+    whole frames.
+    """
+    same = [operator for operator in plan.operators if operator.card_digest == digest]
+    crops = any(len(operator.inputs) > 1 for operator in same)
+    largest = MAX_GROUP if crops else min(MAX_GROUP, len(same))
+    return tuple(size for size in BATCHES if size <= largest)
+
+
+class ModelManager:
+    """Loads and unloads models while the node runs. Thread-safe.
+
+    ``models`` (by card digest) and ``executions`` (the provenance of every model ever loaded) are
+    replaced, never mutated. *limit* is the maximum number of loaded models, as an accelerator's
+    memory imposes; None is unlimited. The node's own models are loaded regardless of the limit,
+    unless peers can run them (*elsewhere*). *device* is an emulated accelerator for all models,
+    with its own limit.
+    """
+
+    def __init__(
+        self,
+        sessions: ModelLoader,
+        executor_pool: ExecutorPool,
+        *,
+        limit: int | None = None,
+        elsewhere: bool = False,
+        device: EmulatedDevice | None = None,
+    ) -> None:
+        self.models: Mapping[str, LoadedModel] = {}
+        self.executions: Mapping[str, Execution] = {}
+        self.on_loaded: Callable[[], object] = lambda: None
+        """Called when :meth:`load_soon` has added a model to the scheduler."""
+        self._elsewhere = elsewhere
+        self._sessions = sessions
+        self._executor_pool = executor_pool
+        self._limit = limit if device is None else device.residents
+        self._device = device
+        self._started = False
+        self._own: AbstractSet[str] = frozenset()
+        self._lock = threading.Lock()  # of the loaded models
+        self._one_at_a_time = threading.Lock()
+        self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
+        self._took_ns: dict[str, int] = {}
+        self._costs_ns: dict[str, tuple[int, ...]] = {}
+        self._stop = threading.Event()
+
+    def load(
+        self,
+        card: ModelCard,
+        *,
+        batches: Sequence[int] = BATCHES,
+        progress: Callable[[float, str], None] | None = None,
+        cancel: threading.Event | None = None,
+    ) -> LoadedModel:
+        """Returns the session of *card*, loaded now if necessary. Raises ModelError, BackendError,
+        Cancelled.
+        """
+        with self._one_at_a_time:
+            found = self.models.get(card.digest)
+            if found is not None:
+                return found
+            began = time.monotonic_ns()
+            with self._lock:
+                self._loading[card.digest] = card.name, began + self.expected_ns(card)
+            device = self._device
+            try:
+                if device is not None:
+                    device.states(card)
+                    # the emulator forms the batches; results are computed one by one
+                    batches = (1,)
+                found = self._sessions.load(card, batches=batches, progress=progress, cancel=cancel)
+                if device is not None:
+                    found = StandInModel.for_model(found, device)
+                    if self._started:  # what was there at the start counts as loaded
+                        left = began + device.load_ns(card) - time.monotonic_ns()
+                        self._stop.wait(max(0, left) / 1e9)
+            except BaseException:
+                self._sessions.unload(card.digest)
+                raise
+            finally:
+                with self._lock:
+                    self._loading.pop(card.digest, None)
+            if self._stop.is_set():
+                self._sessions.unload(card.digest)
+                raise Cancelled("the node was stopped while a model was being loaded")
+            with self._lock:
+                self._took_ns[card.digest] = time.monotonic_ns() - began
+                self._costs_ns[card.digest] = found.costs_ns
+                self.models = {**self.models, card.digest: found}
+                self.executions = {**self.executions, card.digest: found.execution()}
+            return found
+
+    def own(
+        self,
+        card: ModelCard,
+        *,
+        batches: Sequence[int] = BATCHES,
+        progress: Callable[[float, str], None] | None = None,
+        cancel: threading.Event | None = None,
+    ) -> KnownModel:
+        """Returns a model that the node's own applications need. It is loaded as by :meth:`load`,
+        unless there is no capacity and peers can run it.
+        """
+        if self._elsewhere and self.full and card.digest not in self.models:
+            return KnownModel.of(card)
+        return self.load(card, batches=batches, progress=progress, cancel=cancel)
+
+    @property
+    def full(self) -> bool:
+        return self._limit is not None and len(self.models) >= self._limit
+
+    def check(self, wanted: Mapping[str, str]) -> None:
+        """Checks that a single node can hold all required models (names by card digest). Raises
+        BackendError.
+        """
+        device = self._device
+        if device is None or self._elsewhere or len(wanted) <= device.residents:
+            return
+        raise BackendError(
+            f"the emulated accelerator {device.name} holds {device.residents} models and this "
+            f"node's applications need {len(wanted)}: {', '.join(sorted(wanted.values()))}; use "
+            "fewer, raise [emulated] residents, or join a cluster",
+            backend="emulated",
+            device=device.name,
+        )
+
+    def load_soon(self, card: ModelCard, done: Loaded = lambda result: None) -> int:
+        """Loads *card* on a separate thread, and returns the estimated completion time.
+
+        *done* is called on that thread with the model, already registered with the scheduler, or
+        with the error. Raises UsageError at the model limit, and BackendError if an emulated device
+        has no times for the model.
+        """
+        with self._lock:
+            if card.digest in self._loading:
+                return self._loading[card.digest][1]
+            if card.digest in self.models:
+                return time.monotonic_ns()
+            held = len(self.models.keys() | self._loading.keys())
+            if self._limit is not None and held >= self._limit:
+                raise UsageError(
+                    f"model {card.name!r}: this node has reached its limit of {held} loaded "
+                    "models; unload one first"
+                )
+            ready = time.monotonic_ns() + self.expected_ns(card)
+            self._loading[card.digest] = card.name, ready
+
+        def work() -> None:
+            result: LoadedModel | EdgeError
+            try:
+                result = self.load(card, cancel=self._stop)
+                self._executor_pool.add_model(result)
+                self.on_loaded()
+            except EdgeError as error:
+                if not self._stop.is_set():
+                    log.warning("model %s was not loaded: %s", card.name, error)
+                result = error
+            finally:
+                with self._lock:
+                    self._loading.pop(card.digest, None)
+            done(result)
+            atexit.unregister(thread.join)
+
+        thread = threading.Thread(target=work, name=f"load-{card.name}", daemon=True)
+        atexit.register(thread.join, EXIT_S)
+        thread.start()
+        return ready
+
+    def expected_ns(self, card: ModelCard) -> int:
+        """Returns how long a load of *card* will take. Raises BackendError where it cannot be
+        loaded."""
+        if self._device is not None:
+            return self._device.load_ns(card)
+        return self._took_ns.get(card.digest, _FIRST_GUESS_NS)
+
+    def costs_ns(self, card: ModelCard) -> tuple[int, ...]:
+        """Returns the costs of 1, 2, ... items of *card*; empty if unknown. Raises BackendError if
+        an emulated device has no times for it.
+        """
+        if self._device is not None:
+            return self._device.costs_ns(card)
+        return self._costs_ns.get(card.digest, ())
+
+    def ready_ns(self, digest: str) -> int | None:
+        """Returns when the load of *digest* in progress will end; None if none is."""
+        with self._lock:
+            return self._loading.get(digest, (None, None))[1]
+
+    def device_status(self) -> tuple[PoolDevice, ...]:
+        """Returns each device with the models that it runs, and why it does not run the others."""
+        failures = {} if self._device else self._sessions.failures
+        return self._sessions.devices.status(self.models.values(), failures)
+
+    def loading(self) -> list[str]:
+        with self._lock:
+            return sorted(name for name, _ in self._loading.values())
+
+    def keep(self, own: AbstractSet[str]) -> None:
+        """Pins exactly the models *own*, which the node's applications need, against unloading."""
+        with self._lock:
+            self._own = own
+            if not self._started and self._device is None:
+                threading.Thread(target=self._seek, name="seek-devices", daemon=True).start()
+            self._started = True
+
+    def _seek(self) -> None:
+        """Loads models on devices that appear while the node runs."""
+        while not self._stop.wait(SEEK_S):
+            for model in list(self.models.values()):
+                with self._one_at_a_time:
+                    if self.models.get(model.digest) is not model:
+                        continue
+                    try:
+                        more = self._sessions.spread(model, model.batches)
+                    except EdgeError as error:
+                        log.debug("no additional devices for %s: %s", model.name, error)
+                        continue
+                if self._stop.is_set():
+                    model.unload()  # the node may have unloaded it in the meantime
+                elif more:
+                    names = ", ".join(one.runs_on for one in model.instances)
+                    log.warning("model %s now runs on %s", model.name, names)
+                    self._executor_pool.executor.spread(model)
+
+    def unload(self, digest: str, *, timeout: float = 2.0, force: bool = False) -> bool:
+        """Unloads a model that no application of this node needs, once its work has ended.
+
+        Returns False where it is needed, or still busy after *timeout* seconds: then it stays.
+        *force* unloads one that is needed as well, if no stream has it.
+        """
+        with self._one_at_a_time:
+            model = self.models.get(digest)
+            if model is None:
+                return True
+            if digest in self._own and not force:
+                return False
+            with self._lock:
+                # Hide it from new requests first.
+                self.models = {d: m for d, m in self.models.items() if d != digest}
+            if not self._executor_pool.remove_model(model, timeout):
+                with self._lock:
+                    self.models = {**self.models, digest: model}
+                return False
+            self._sessions.unload(digest)
+            return True
+
+    def unload_all(self, digests: Iterable[str]) -> list[str]:
+        """Unloads those of *digests* that no application needs; returns the names of the cards."""
+        here = self.models
+        names = {digest: here[digest].card.name for digest in digests if digest in here}
+        return [name for digest, name in names.items() if self.unload(digest)]
+
+    def settle(self, needed: Mapping[str, KnownModel], before: Iterable[str]) -> list[str]:
+        """Unloads the models that the node's applications no longer need, and returns their card
+        names.
+
+        *needed* holds their models by card digest, and *before* the digests that they needed
+        earlier. In a cluster, peers may use a model that this node no longer needs, so it is
+        unloaded only to make room for a needed one. Needed models load while peers run their
+        requests.
+        """
+        unused = self.models.keys() - needed.keys()
+        if not self._elsewhere:
+            return self.unload_all(unused)
+        gone: list[str] = []
+        spare = [digest for digest in before if digest in unused]
+        for digest, model in needed.items():
+            if digest in self.models:
+                continue
+            if self.full and spare:
+                gone += self.unload_all([spare.pop()])
+            try:
+                self.load_soon(model.card)
+            except EdgeError as error:
+                log.info("a model will run on peers only: %s", error)
+        return gone
+
+    def interrupt(self) -> None:
+        self._stop.set()
+
+    def close(self) -> None:
+        """Unloads everything; waits for inferences that run."""
+        self._sessions.close()
+        self.models = {}

@@ -1,0 +1,505 @@
+"""Loads a model on the fastest backend for its card, and measures its cost."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from edgesdk.errors import BackendError, BackendUnavailable, EdgeError, ModelError
+from edgesdk.inference import (
+    ArtifactStore,
+    Backend,
+    BackendEntry,
+    Device,
+    IOSpec,
+    LoadOptions,
+    ModelFile,
+    Session,
+    discover,
+)
+from edgesdk.inference.backend import PROCESSOR
+from edgesdk.inference.discovery import declared_devices
+from edgesdk.inference.host import cores
+from edgesdk.inference.selftest import require_correct
+from edgesdk.inference.session import RenewableSession
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import Variant
+from edgesdk.models.codec import Codec
+from edgesdk.models.preprocess import ResizedImage
+from edgesdk.models.validation.batch_check import validate_batches
+from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatch
+from edgesdk.runtime.models.costs import (
+    BenchmarkCache,
+    cost_by_items,
+    equal_sizes,
+    worthwhile_sizes,
+)
+from edgesdk.runtime.models.cpu_comparison import CpuComparison
+from edgesdk.runtime.models.device_report import DeviceReport
+
+log = logging.getLogger(__name__)
+
+LoadProgress = Callable[[float, str], None]
+_ROUNDS = 10
+_REPORTED = 15  # earlier models whose failures are remembered
+_UNLIKE = "its variant has a different input format; export all variants with the same input size"
+_Refusals = list[tuple[str, EdgeError | None]]
+"""The rejected ways to run a card: a message for the user, and the exception if there was one."""
+BATCHES = (1, 2, 4, 8)
+
+
+@dataclass(frozen=True, eq=False)
+class KnownModel:
+    """Describes one variant of a card with its codec. Its session may be on another node.
+    Thread-safe.
+    """
+
+    card: ModelCard
+    variant: Variant
+    fingerprint: str
+    codec: Codec
+
+    @property
+    def digest(self) -> str:
+        return self.card.digest
+
+    @property
+    def name(self) -> str:
+        return self.card.name
+
+    @property
+    def travels(self) -> bool:
+        return self.codec.features is None  # a backbone's outputs are larger than the image
+
+    def shrink(self, pictures: Sequence[ImageRegion | ResizedImage]) -> Sequence[ResizedImage]:
+        return self.codec.shrink(pictures)
+
+    @classmethod
+    def of(cls, card: ModelCard) -> KnownModel:
+        """Describes *card* without loading it, using the first variant whose file is present, or
+        else its first variant.
+
+        Raises CardError if the card omits information that only the model file has.
+        """
+        present = (variant for variant in card.variants if card.is_present(variant))
+        variant = next(present, card.variants[0])
+        known = bool(variant.sha256) or card.is_present(variant)
+        return cls(card, variant, card.sha256_of(variant) if known else "", Codec(card, variant))
+
+
+@dataclass(frozen=True, eq=False)
+class LoadedModel(KnownModel):
+    """Runs one variant of a card in a session. Thread-safe.
+
+    *equal_batches* lists those *batches* whose rows are bit-identical to single inferences.
+    *parallel* is the number of concurrent inferences. *runs_on* names the physical device, and
+    *others* holds the same model on the node's other devices.
+    """
+
+    session: Session
+    spec: IOSpec
+    batches: tuple[int, ...]
+    costs_ns: tuple[int, ...]
+    hardware: str = ""
+    equal_batches: tuple[int, ...] = (1,)
+    parallel: int = 1
+    runs_on: str = PROCESSOR
+    others: list[LoadedModel] = field(default_factory=list)
+    settled = True  # it is warmed up during loading
+
+    @property
+    def instances(self) -> Sequence[LoadedModel]:
+        return (self, *self.others)
+
+    @property
+    def lanes(self) -> int:
+        """Returns how many batches in flight keep its device busy. A single inference at a time is
+        supplied by the host stage; several need one more lane for preprocessing and decoding."""
+        return self.parallel + (self.parallel > 1)
+
+    @property
+    def pace_ns(self) -> int:
+        """Returns the interval between results at full concurrency."""
+        return self.costs_ns[0] // self.parallel
+
+    @cached_property
+    def max_batch(self) -> int:
+        return len(self.costs_ns)
+
+    def revive(self) -> None:
+        if isinstance(self.session, RenewableSession):
+            self.session.renew()
+        self.session.warm((1,), rounds=1)
+
+    def unload(self) -> None:
+        """Unloads its sessions on all devices, after the inferences in flight."""
+        for one in self.instances:
+            one.session.unload()
+
+    def execution(self, node: str = "") -> Execution:
+        spec = self.spec
+        return Execution(
+            node=node,
+            model=self.fingerprint,
+            backend=spec.backend,
+            backend_version=spec.backend_version,
+            device=spec.device,
+            executed_on=spec.executed_on,
+            hardware=self.hardware,
+            precision=spec.precision,
+            evidence=spec.evidence,
+        )
+
+    def encode(
+        self, pictures: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
+    ) -> tuple[Any, Sequence[Any]]:
+        """Returns the inputs of the smallest batch that holds all images, and their geometries.
+
+        With *exact*, an image's values must not depend on the rest of the batch, so the images may
+        be split into several batches.
+        """
+        sizes = self.equal_batches if exact else self.batches
+        most, count = sizes[-1], len(pictures)
+        if count > most:
+            parts = [pictures[first : first + most] for first in range(0, count, most)]
+            inputs, geometries = zip(
+                *(self.encode(part, exact=exact) for part in parts), strict=True
+            )
+            return SerialBatch(inputs), geometries
+        size = next(size for size in sizes if size >= count)
+        # A file exported with a fixed batch size needs exactly that many images.
+        return self.codec.encode(pictures, size * self.codec.batch)
+
+    def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
+        """Runs one batch. Emulated accelerators use *ready_ns*, the time at which it became
+        runnable.
+        """
+        if isinstance(inputs, SerialBatch):
+            return SerialBatch([self.infer(each) for each in inputs.each])
+        return self.session.infer(inputs)
+
+    def decode(
+        self, outputs: Any, geometries: Sequence[Any], options: tuple[tuple[str, Any], ...]
+    ) -> Sequence[Any]:
+        """Returns one value per image."""
+        if isinstance(outputs, SerialBatch):
+            parts = zip(outputs.each, geometries, strict=True)
+            return [value for part, placed in parts for value in self.decode(part, placed, options)]
+        return self.codec.decode(outputs, geometries, **dict(options))
+
+
+class _Wanted(NamedTuple):
+    """Holds the batch sizes, progress callback and cancellation event of a load."""
+
+    batches: Sequence[int]
+    progress: LoadProgress | None = None
+    cancel: threading.Event | None = None
+
+
+@dataclass(frozen=True, eq=False)  # a variant with a table of outputs is not hashable
+class _Way:
+    """Describes one way to run a card: a variant in a backend on one of its devices."""
+
+    variant: Variant
+    backend: Backend
+    device: Device
+
+    @property
+    def runs_on(self) -> str:
+        return self.device.chip(self.backend.name)
+
+
+class ModelLoader:
+    """Loads models, with one session per card and device. Not thread-safe.
+
+    *speeds* is the benchmark cache file. For *threads* and *parallel*, see
+    :class:`~edgesdk.inference.LoadOptions`.
+    """
+
+    def __init__(
+        self,
+        *,
+        threads: int = 0,
+        parallel: int = 1,
+        backends: Sequence[str] = (),
+        store: ArtifactStore | None = None,
+        speeds: Path | None = None,
+    ) -> None:
+        self._threads = threads or cores()
+        self._parallel = parallel
+        self.serial_ns = 0
+        """The maximum duration of a SerialBatch for models loaded from now on, if inferences run in
+        parallel.
+        """
+        self._preferred = tuple(backends)
+        self._store = store
+        self._speeds = BenchmarkCache(speeds or Path(os.devnull))
+        self._loaded: dict[str, LoadedModel] = {}
+        self._comparison = CpuComparison()
+        self.devices = DeviceReport(self._preferred)
+        self.failures: Mapping[str, Mapping[str, str]] = {}
+        """Why a model did not load on a device, by model name and device, for the latest attempts.
+        Replaced, never mutated."""
+
+    def load(
+        self,
+        card: ModelCard,
+        *,
+        batches: Sequence[int] = (1,),
+        progress: LoadProgress | None = None,
+        cancel: threading.Event | None = None,
+    ) -> LoadedModel:
+        """Loads *card*, or returns the model that is already loaded for it.
+
+        The model is loaded on every device that can run it. The fastest instance is returned, with
+        the rest as its *others*. If a device has several variants or backends, each is timed and
+        the fastest is kept; cached timings are reused. Raises ModelError or BackendError, listing
+        each attempt and why it failed.
+        """
+        if card.digest in self._loaded:
+            return self._loaded[card.digest]
+        refusals: _Refusals = []
+        found: list[LoadedModel] = []
+        left_out: dict[str, str] = {}
+        try:
+            for name, ways in self._ways(card, refusals).items():
+                before = len(refusals)
+                best = self._fastest(card, ways, _Wanted(batches, progress, cancel), refusals)
+                if best is None:
+                    left_out[name] = refusals[before][0]
+                else:
+                    found.append(best)
+            if not found:
+                self._report(card, left_out)
+                raise _nothing_runs(card, refusals)
+            first, *others = sorted(found, key=lambda model: model.pace_ns)
+            loaded = self._loaded[card.digest] = replace(first, others=_alike(first, others))
+            unlike = {one.runs_on: _UNLIKE for one in others if one not in loaded.others}
+            self._report(card, unlike | left_out)
+        except BaseException:
+            for model in found:
+                model.unload()
+            raise
+        for name, refusal in left_out.items():
+            log.warning("%s does not run on %s: %s", card.name, name, refusal)
+        return loaded
+
+    def _report(self, card: ModelCard, failures: Mapping[str, str]) -> None:
+        others = [item for item in self.failures.items() if item[0] != card.name][-_REPORTED:]
+        self.failures = {**dict(others), card.name: failures}
+
+    def spread(self, model: LoadedModel, batches: Sequence[int]) -> bool:
+        """Loads *model* on devices that appeared after it was loaded. Returns whether there were
+        any.
+        """
+        here = {one.runs_on for one in model.instances}
+        late = self._ways(model.card, [], late=True)
+        new = [ways for name, ways in late.items() if name not in here]
+        found = [self._fastest(model.card, ways, _Wanted(batches), []) for ways in new]
+        model.others.extend(_alike(model, [one for one in found if one is not None]))
+        return len(model.instances) > len(here)
+
+    def work_ns(self, model: LoadedModel) -> int:
+        """Times one inference of *model*. On a CPU it uses process time, to exclude other load."""
+        if model.runs_on != PROCESSOR:
+            return model.costs_ns[0]
+        began_ns = time.process_time_ns()
+        model.session.warm((1,), _ROUNDS)
+        return (time.process_time_ns() - began_ns) // (_ROUNDS * self._threads)
+
+    def unload(self, digest: str) -> None:
+        """Unloads the model of the card *digest*, if it is loaded, after the inferences
+        in flight.
+        """
+        if digest in self._loaded:
+            self._loaded.pop(digest).unload()
+
+    def close(self) -> None:
+        """Unloads every session; idempotent."""
+        for digest in list(self._loaded):
+            self.unload(digest)
+
+    def _fastest(
+        self, card: ModelCard, ways: list[_Way], wanted: _Wanted, refusals: _Refusals
+    ) -> LoadedModel | None:
+        """Loads the fastest of the *ways* for one device. Returns None if none works."""
+        keys = {way: self._speed_key(card, way) for way in ways}
+        known = {way: self._speeds.get(key) or 0 for way, key in keys.items()}
+        alone = bool(self._preferred) or all(known.values())
+        best: LoadedModel | None = None
+        for way in ways if self._preferred or not alone else sorted(ways, key=known.__getitem__):
+            try:
+                found = self._open(card, way, wanted)
+            except (ModelError, BackendError) as error:
+                refusals.append((f"{way.backend.name}: {error}", error))
+                continue
+            # Keep the best time, so that a load spike cannot switch the next run to a runtime with
+            # different results.
+            self._speeds.put(keys[way], min(found.pace_ns, known[way] or found.pace_ns))
+            if best is not None:
+                slower, found = sorted((best, found), key=lambda model: -model.pace_ns)
+                slower.session.unload()
+            best = found
+            if alone:
+                break
+        return best
+
+    def _speed_key(self, card: ModelCard, way: _Way) -> str:
+        backend, device = way.backend, way.device
+        where = "" if device.name == PROCESSOR else f" {device.name}"
+        # One file can have several input sizes, each with its own timing.
+        _, at, size = card.name.partition("@")
+        return (
+            f"{card.sha256_of(way.variant)}{at}{size} {backend.name} {backend.probe().version} "
+            f"{self._threads}/{self._parallel}{where}"
+        )
+
+    def _ways(
+        self, card: ModelCard, refusals: _Refusals, *, late: bool = False
+    ) -> dict[str, list[_Way]]:
+        """Returns the ways to run *card*, by physical device; several backends may offer one
+        device.
+
+        With *late*, only backends whose devices can appear at run time are considered.
+        """
+        entries = discover()
+        if late:
+            entries = [e for e in entries if getattr(e.backend, "comes_later", False)]
+        if self._preferred:
+            known = {entry.name: entry for entry in entries}
+            missing = [name for name in self._preferred if name not in known]
+            refusals += [(f"{name}: no such backend is installed", None) for name in missing]
+            named = [name for name in known if declared_devices(name)]
+            entries = [known[n] for n in dict.fromkeys([*self._preferred, *named]) if n in known]
+        found: dict[str, list[_Way]] = {}
+        for entry in entries:
+            able = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+            for variant in card.variants:
+                if not able & set(variant.backends):
+                    continue
+                devices, why_not = _usable(entry)
+                if devices and not card.is_present(variant):
+                    devices, why_not = [], f"{card.file_of(variant)} is missing"
+                # A backend that only borrows variants, such as TensorRT, is not missed.
+                if why_not and (entry.name in variant.backends or self._preferred):
+                    refusals.append((f"{entry.name}: {why_not}", None))
+                for device in devices:
+                    assert entry.backend is not None
+                    way = _Way(variant, entry.backend, device)
+                    found.setdefault(way.runs_on, []).append(way)
+        if not found and not refusals:
+            wanted = sorted({str(v.backend) for v in card.variants})
+            refusals.append((f"its variants are for {', '.join(wanted)}", None))
+        return found
+
+    def _open(self, card: ModelCard, way: _Way, wanted: _Wanted) -> LoadedModel:
+        variant, backend, device = way.variant, way.backend, way.device
+        file = card.model_file(variant)
+        support = backend.supports(file, device.name)
+        if not support:
+            raise BackendError(support.reason, backend=backend.name, device=device.name)
+        require_correct(backend, device, self._store)
+        self._comparison.require_correct(card, variant, backend, device)
+        on_cpu = device.kind == "cpu"
+        parallel = self._parallel if backend.caps.concurrent and on_cpu else 1
+        # Use the runtime's default precision: on CPUs with bfloat16, OpenVINO's is 1.5 times as
+        # fast as float32. Provenance records the precision.
+        options = LoadOptions(
+            threads=self._threads,
+            batches=tuple(wanted.batches),
+            precision="fast",
+            store=self._store,
+            parallel=parallel,
+        )
+        # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
+        # sizes are tried only if a batch of two is cheaper per image.
+        few = options.batches[:2] if on_cpu else options.batches
+        session, costs = _warmed(way, file, replace(options, batches=few), wanted)
+        if few != options.batches and worthwhile_sizes(costs) != (1,):
+            session.unload()
+            session, costs = _warmed(way, file, options, wanted)
+        try:
+            spec = session.describe()
+            # Report a card that does not match its model now, rather than on every frame.
+            codec = Codec(card, variant, spec)
+            self._comparison.require_correct(card, variant, backend, device, session)
+            valid = validate_batches(codec, session.infer, worthwhile_sizes(costs))
+            sizes = tuple(valid)
+            return LoadedModel(
+                card,
+                variant,
+                card.sha256_of(variant),
+                codec,
+                session,
+                spec,
+                sizes,
+                cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0),
+                device.full_name,
+                equal_sizes(session, spec, [size for size in sizes if valid[size]]),
+                parallel,
+                way.runs_on,
+            )
+        except BaseException:
+            session.unload()
+            raise
+
+
+def _usable(entry: BackendEntry) -> tuple[list[Device], str]:
+    """Returns the devices of a backend, or why it has none."""
+    probe = entry.probe()
+    if not probe.available or entry.backend is None:
+        step = f"; {probe.next_step}" if probe.next_step else ""
+        return [], f"{probe.reason}: {probe.detail}{step}"
+    try:
+        devices = entry.backend.devices()
+    except BackendError as error:
+        return [], str(error)
+    return devices, "" if devices else probe.detail or "none of its devices is available"
+
+
+def _alike(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedModel]:
+    """Returns those of *others* with the same input format as *first*, and unloads the rest."""
+    alike = [one for one in others if one.codec.form == first.codec.form]
+    for one in others:
+        if one not in alike:
+            words = "%s cannot run %s together with %s: its variant has a different input format"
+            log.warning(words, one.runs_on, one.name, first.runs_on)
+            one.unload()
+    return alike
+
+
+def _warmed(
+    way: _Way, file: ModelFile, options: LoadOptions, wanted: _Wanted
+) -> tuple[Session, Mapping[int, int]]:
+    """Returns a warmed-up session, and the duration of each batch size."""
+    backend, device = way.backend, way.device.name
+    artifact = backend.prepare(file, device, options, wanted.progress, wanted.cancel)
+    session = backend.load(artifact, device, options)
+    if way.device.kind != "cpu":
+        session = RenewableSession(session, partial(backend.load, artifact, device, options))
+    try:
+        return session, session.warm()
+    except BaseException:
+        session.unload()
+        raise
+
+
+def _nothing_runs(card: ModelCard, refusals: _Refusals) -> EdgeError:
+    """Combines the failures of all ways into one error. A single failure is returned unchanged."""
+    errors = [error for _, error in refusals if error is not None]
+    if len(refusals) == len(errors) == 1:
+        return errors[0]
+    # A failed attempt explains more than a backend that is not installed.
+    texts = dict.fromkeys(text for text, error in sorted(refusals, key=lambda r: r[1] is None))
+    message = f"no backend runs model {card.name!r}: " + "; ".join(texts)
+    wrong = next((error for error in errors if isinstance(error, ModelError)), None)
+    if wrong is not None:
+        return type(wrong)(message)
+    return BackendUnavailable(message + "; see: edgesdk doctor", reason="package")

@@ -1,0 +1,415 @@
+"""Reads one camera's ring for the dispatcher."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
+from edgesdk.capture.demand import FrameTag, Rate
+from edgesdk.capture.source import Kind
+from edgesdk.core.ring import Bell, Frame, RingMissing, RingReader
+from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_HELD, LOSSLESS_OPEN, CameraPipeline
+from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
+from edgesdk.runtime.pipeline.stages import StageGraph
+
+if TYPE_CHECKING:
+    from edgesdk.capture.readers.recordings import RecordedFrames
+
+log = logging.getLogger(__name__)
+
+_TAKE = 4
+# A camera is polled when its ring signals, its frames make progress or its state changes. These
+# intervals cover what has no signal: deadlines while frames are in flight, and else its counters.
+BUSY_POLL_NS = 20_000_000
+IDLE_POLL_NS = 500_000_000
+# An unread ring retains only its newest frame or two, so a missing ring is polled frequently at
+# first. Polling slows down once the camera has been absent for this long.
+_HURRIED_POLL_NS = 4_000_000
+_IMPATIENT_NS = 10_000_000_000
+_AT_LEISURE_NS = 50_000_000
+_AFTER_ERROR_NS = 1_000_000_000
+_LOOK_AT_STATUS_NS = 50_000_000
+_MOST_SLOTS = 64
+
+
+class CameraFeed:
+    """Reads one camera's frames from its ring into its pipeline, and reports lost frames.
+
+    *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
+    restarts. *frames* limits the number of frames, and *max_held* the number whose pixels are held.
+    Until *waits_until_ns*, frames are skipped and not counted, because operator state is being
+    transferred from another node (see :meth:`claim`). All methods except the properties and
+    :meth:`watch` run on the dispatcher.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        source: Source,
+        pipeline: CameraPipeline,
+        supervisor: CaptureSupervisor,
+        *,
+        incarnations_before: int = 0,
+        frames: int | None = None,
+        on_incarnation: Callable[[str, int], None] = lambda camera, number: None,
+        waits_until_ns: int = 0,
+        max_held: int = _MOST_SLOTS,
+    ) -> None:
+        self.name = name
+        self.pipeline = pipeline
+        self.frames = 0
+        self.incarnation = 0
+        self.incarnations = 0
+        self.done = False
+        self.error = ""
+        self.reader: RingReader | None = None
+        """The reader of the camera's ring; None while the ring does not exist."""
+        self.status = CameraStatus()
+        self.polled_ns = self.interval_ns = 0
+        """When the dispatcher last polled it, and how soon it does again unless it signals."""
+        self._source = source
+        self._supervisor = supervisor
+        self._before = incarnations_before
+        self._limit = frames
+        self._on_incarnation = on_incarnation
+        self._waits_until_ns = waits_until_ns
+        self._is_paused = False
+        unknown = source.kind == "ring" or waits_until_ns > 0
+        self._last: tuple[int, int] | None = None if unknown else (0, 0)
+        self._sequence = 0  # of the newest frame that is counted; _last has the ring's numbers
+        self._tagged = False
+        self._held = HeldFrames(max_held)
+        self._watched = False
+        self._requesting = threading.Lock()
+        self._listening = self._news = False
+        self._origin_ns: int | None = None
+        self._look_again_ns = 0
+        self._missing_since_ns = 0
+        self._more = False
+        self._status_at_ns = 0
+        self._full = 0
+        self._successor: CameraPipeline | None = None
+        self._until_ns = 0
+        self._recorded: RecordedFrames | None = None
+        if source.kind is Kind.RECORDING:
+            from edgesdk.capture.readers.recordings import RecordedFrames
+
+            self._recorded = RecordedFrames(source)
+
+    @property
+    def touched(self) -> bool:
+        """Returns whether an event since the last poll may allow more frames to be read."""
+        return self._more or self._news or self.pipeline.touched
+
+    @property
+    def poll_interval_ns(self) -> int:
+        """Returns how soon it must be polled again even if nothing signals."""
+        if self.pipeline.open_tasks or self._successor is not None:
+            return BUSY_POLL_NS
+        if self.done:
+            return IDLE_POLL_NS
+        if self.reader is None or self._missing_since_ns:
+            if not self._patient:
+                return _HURRIED_POLL_NS
+            # A worker reports its first frame, but other processes do not.
+            return _AT_LEISURE_NS if self._source.kind is Kind.RING else IDLE_POLL_NS
+        waits = self._source.lossless or self._limit is not None or self._held.is_full
+        return BUSY_POLL_NS if waits else IDLE_POLL_NS
+
+    @property
+    def ended(self) -> bool:
+        """Returns whether it has stopped reading and has no frames in flight."""
+        return self.done and not self.pipeline.open_tasks
+
+    @property
+    def replaced(self) -> bool:
+        """Returns whether the pipeline passed to :meth:`replace` is active."""
+        return self._successor is None
+
+    def poll(self, now_ns: int, bell: Bell, wake: Callable[[], object]) -> None:
+        """Reads available frames and handles expired deadlines. The ring signals *bell*, and a
+        change of the camera's state calls *wake*."""
+        pipeline = self.pipeline
+        if self._news:
+            self._news, self._status_at_ns = False, 0
+        if not self._listening and not self.done:
+            self._listen(wake)
+        self._more = pipeline.touched = False
+        pipeline.tick(now_ns)
+        if self._until_ns and now_ns >= self._until_ns:
+            pipeline.abandon()
+        if self._successor is not None:
+            if pipeline.open_tasks:
+                return  # newer frames wait in the ring
+            self._successor.take_over(pipeline)
+            self.pipeline, self._successor, self._until_ns = self._successor, None, 0
+        if (
+            self.done
+            or now_ns < self._look_again_ns
+            or not (self.reader or self._open(now_ns, bell))
+        ):
+            return
+        assert self.reader is not None
+        waiting = now_ns < self._waits_until_ns
+        if self.pipeline.graph.has_code and not self.pipeline.lossless:
+            self._held.is_shared_with_code = True
+        room = min(_TAKE, self._held.room())
+        if self.pipeline.lossless:
+            room = 0 if waiting else min(room, LOSSLESS_OPEN - self.pipeline.open_tasks)
+        if self._limit is not None:
+            room = min(room, self._limit - self.frames)
+        taken: list[Frame] = []
+        if room > 0:
+            try:
+                taken = self.reader.take(room)
+            except RingStale:
+                self._reopen(now_ns)
+                return
+        if taken and not self._source.live:
+            with contextlib.suppress(UsageError):  # the supervisor is closing
+                self._supervisor.acknowledge(self.name, taken[-1].sequence)
+        for frame in taken:
+            if waiting:
+                tag = self._tag(frame)
+                self._last, self._sequence = (tag.epoch, frame.sequence), tag.sequence
+            else:
+                self._take(frame)
+        full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
+        self._more = len(taken) == room > 0 and not full
+        self._look_at_status(now_ns, empty=room > 0 and len(taken) < room)
+
+    def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
+        """Switches to *pipeline*, which inherits the operators' states, once no frames are in
+        flight.
+
+        Frames still in flight at *until_ns* are dropped (``shutdown``).
+        """
+        self._successor, self._until_ns, self._more = pipeline, until_ns, True
+        self._request()
+
+    def watch(self, watched: bool) -> None:
+        """Sets whether a preview is open, which needs every frame. Any thread."""
+        self._watched = watched
+        self._request()
+
+    def _request(self) -> None:
+        """Tells the capture worker which frames are needed from now on."""
+        with self._requesting, contextlib.suppress(UsageError):  # the supervisor is closing
+            graph = (self._successor or self.pipeline).graph
+            if not self.done:  # or the name may belong to another camera
+                rates = None if self._watched else rates_needed(self._source, graph)
+                self._supervisor.request(self.name, rates)
+
+    def _listen(self, wake: Callable[[], object]) -> None:
+        def changed() -> None:
+            self._news = True
+            wake()
+
+        with contextlib.suppress(UsageError):  # the supervisor is closing
+            self._supervisor.listen(self.name, changed)
+        self._listening = True
+
+    def claim(self, until_ns: int) -> bool:
+        """Extends the wait for operator states to *until_ns*, because they are being imported.
+
+        Returns False if the camera has stopped waiting and its operators started without them.
+        """
+        if self.done or self._is_paused or time.monotonic_ns() >= self._waits_until_ns:
+            return False
+        self._waits_until_ns = until_ns
+        return True
+
+    def pause(self, until_ns: int) -> None:
+        """Skips frames until *until_ns*, because another node takes over the camera."""
+        self._waits_until_ns, self._is_paused = until_ns, True
+
+    def broken(self, error: Exception) -> None:
+        """Handles an exception from a poll: closes the ring and delays the next attempt."""
+        if str(error) != self.error:  # retried every second, possibly for days
+            log.warning(
+                "camera %s: %s", self.name, error, exc_info=not isinstance(error, RingError)
+            )
+        self.error = str(error)
+        self._close()
+        self._look_again_ns = time.monotonic_ns() + _AFTER_ERROR_NS
+
+    def finish(self, until_ns: int = 0) -> None:
+        """Stops reading frames. If *until_ns* is given, frames still in flight then are dropped."""
+        self._until_ns = until_ns or self._until_ns
+        if not self.done:
+            self.done = True
+            self._count_skipped(self._read_status())
+        self._close()
+
+    def _open(self, now_ns: int, bell: Bell) -> bool:
+        ring, self._tagged = self._supervisor.reader_ring(self.name)
+        try:
+            self.reader = RingReader(ring, bell=bell)
+        except RingMissing:
+            self._ring_is_missing(now_ns)
+            return False
+        self._attached(self.reader)
+        return True
+
+    def _attached(self, reader: RingReader) -> None:
+        self._missing_since_ns = 0
+        self._held.fit(reader.max_holds, private=self._tagged)
+
+    @property
+    def _patient(self) -> bool:
+        since = self._missing_since_ns
+        return since > 0 and time.monotonic_ns() - since > _IMPATIENT_NS
+
+    def _ring_is_missing(self, now_ns: int) -> None:
+        self._missing_since_ns = self._missing_since_ns or now_ns
+        if self._patient and self._source.kind is Kind.RING:
+            self._look_again_ns = now_ns + _AT_LEISURE_NS
+        self._look_at_status(now_ns, empty=True)
+
+    def _reopen(self, now_ns: int) -> None:
+        assert self.reader is not None
+        try:
+            self.reader.reopen(timeout=0)
+        except RingMissing:
+            # The ring is being replaced or is gone; the camera's status will show which.
+            self._ring_is_missing(now_ns)
+        else:
+            self._attached(self.reader)
+            self._more = True
+
+    def _close(self) -> None:
+        if self.reader is not None:
+            self.reader.close()
+            self.reader = None
+
+    def epoch_of(self, incarnation: int) -> int:
+        """Returns the ring epoch that corresponds to *incarnation* in results."""
+        return incarnation - self._before
+
+    def _tag(self, frame: Frame) -> FrameTag:
+        if self._tagged:
+            return FrameTag.read(frame.data)
+        if not self._source.live:
+            told = self._read_status().origin_ns
+            if told or self._origin_ns is None:
+                self._origin_ns = told or frame.properties.capture_mono_ns
+        return FrameTag(frame.sequence, 0, self._origin_ns or 0, frame.epoch)
+
+    def _take(self, frame: Frame) -> None:
+        tag, properties = self._tag(frame), frame.properties
+        self._note_gap(frame, tag)
+        if self._tagged and self._limit is not None and self.frames >= self._limit:
+            return  # the limit was reached among the skipped frames
+        self.frames += 1
+        if self._recorded is not None:
+            info = FrameInfo(**self._recorded.identify(properties.capture_mono_ns))
+        else:
+            info = FrameInfo(
+                tag.sequence,
+                self.incarnation,
+                properties.capture_mono_ns,
+                properties.capture_utc_ns,
+                properties.width,
+                properties.height,
+                properties.frame_rate,
+                tag.origin_ns,
+                tag.keyframe_interval_ns,
+            )
+        now = time.monotonic_ns()
+        try:
+            view = view_of(self._held.keep(frame), self._source.max_pixels)
+        except (RingError, CaptureError) as error:
+            self.pipeline.reject(info, f"{self._source.redacted}: {error}")
+        else:
+            self.pipeline.frame(info, view, now)
+
+    def _note_gap(self, frame: Frame, tag: FrameTag) -> None:
+        """Counts the frames before *frame*: those that the ring carried were lost, and the others
+        were skipped by the worker."""
+        sequence = tag.sequence
+        if self._last is not None:
+            lost = frame.sequence - self._last[1] - 1
+            if lost < 0:
+                # The sequence restarted at one, so this is a new ring. A worker has allowed for
+                # that in its tags and its recording, but another program has not.
+                self._before += max(0, self._last[0] - tag.epoch + 1)
+                lost, self._sequence = frame.sequence - 1, 0
+            if lost:
+                self.frames += lost
+                self.pipeline.lost(lost)
+            self._skip(sequence - self._sequence - 1 - lost)
+        self._last, self._sequence = (tag.epoch, frame.sequence), sequence
+        incarnation = self._before + tag.epoch
+        if incarnation != self.incarnation:
+            self.incarnation = incarnation
+            self.incarnations += 1
+            self._on_incarnation(self.name, incarnation)
+
+    def _skip(self, frames: int) -> None:
+        if self._limit is not None:
+            frames = min(frames, self._limit - self.frames)
+        if frames > 0:
+            self.frames += frames
+            self.pipeline.skipped(frames)
+
+    def _count_skipped(self, status: CameraStatus) -> None:
+        """Counts the frames that the worker has skipped since the newest one in the ring."""
+        caught_up = self._tagged and self._last == (status.incarnation, status.published)
+        if caught_up and status.sequence > self._sequence:
+            if time.monotonic_ns() >= self._waits_until_ns:
+                self._skip(status.sequence - self._sequence)
+            self._sequence = status.sequence
+
+    def _look_at_status(self, now_ns: int, *, empty: bool) -> None:
+        ending = self.status.state is CameraState.ENDED
+        if now_ns - self._status_at_ns <= _LOOK_AT_STATUS_NS and not ending:
+            return
+        self._status_at_ns = now_ns
+        status = self._read_status()
+        self._count_skipped(status)
+        if status.dropped_full > self._full:
+            full, self._full = status.dropped_full - self._full, status.dropped_full
+            self.frames += full
+            self.pipeline.lost(full)
+        is_behind = self._tagged and self._last is not None and status.incarnation > self._last[0]
+        if is_behind and self.reader is not None and self._seen_all():
+            # Someone removed the ring, so its reader is not told that the worker has a new one.
+            self._close()
+            self._more = True
+            return
+        ended = empty and status.state is CameraState.ENDED and self._seen_all()
+        if ended or (self._limit is not None and self.frames >= self._limit):
+            self.finish()
+
+    def _read_status(self) -> CameraStatus:
+        with contextlib.suppress(UsageError):  # the supervisor is closing
+            self.status = self._supervisor.status(self.name)
+        return self.status
+
+    def _seen_all(self) -> bool:
+        return self.reader is None or self.reader.sequence <= (self._last or (0, 0))[1]
+
+
+def rates_needed(source: Source, graph: StageGraph) -> tuple[Rate, ...] | None:
+    """Returns the rates at which the worker of *source* may sample for *graph*; None for all
+    frames. The frames of a recording are already selected."""
+    return None if source.kind is Kind.RECORDING else graph.rates()
+
+
+def slots_needed(
+    pipeline: CameraPipeline, wanted: int, queue: int, *, keeps_pixels: bool, spare: int = 0
+) -> int:
+    """Returns the number of slots that a camera's ring needs, at most 64: one per frame that the
+    pipeline may hold, four for the writer, and *spare*. A private ring has fewer if the frames are
+    large; see :class:`~edgesdk.runtime.pipeline.frame_views.HeldFrames`.
+    """
+    waiting = LOSSLESS_HELD if pipeline.lossless else queue
+    stages = max(1, len(pipeline.graph.pixel_stages))
+    return min(_MOST_SLOTS, max(wanted, 4 + waiting + stages + int(keeps_pixels)) + spare)

@@ -1,0 +1,532 @@
+"""Runs one camera's pipeline, from a frame in the ring to the results of every application.
+
+All methods of a :class:`CameraPipeline` run on the dispatcher thread and must not block. Slow work
+(inference, custom operators) runs on other threads and completes with a call on the dispatcher.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.ladders import in_classes_of
+from edgesdk.graph.plan import PlannedOperator
+from edgesdk.runtime.accounting.count_rates import CountRates
+from edgesdk.runtime.accounting.ledger import End
+from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome
+from edgesdk.runtime.isolation.proxies import continued
+from edgesdk.runtime.pipeline.backlog import OperatorBacklog
+from edgesdk.runtime.pipeline.ladders import RungChoice
+from edgesdk.runtime.pipeline.regions import warn_if_downscaled
+from edgesdk.runtime.pipeline.results import ResultStream, Sequencer
+from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
+from edgesdk.runtime.pipeline.services import PipelineServices
+from edgesdk.runtime.pipeline.services import Port as Port
+from edgesdk.runtime.pipeline.stages import (
+    CropResults,
+    FrameTask,
+    Mark,
+    Missing,
+    PendingResult,
+    RequestedOutputs,
+    Stage,
+    StageClock,
+    StageGraph,
+    StageLatencies,
+)
+from edgesdk.runtime.pipeline.stored_values import StoredValues
+from edgesdk.support.log import ThrottledLogger
+from edgesdk.support.records import Provenance
+
+_seldom = ThrottledLogger(logging.getLogger(__name__))
+
+# The limit on concurrent inferences when all sources are lossless (pace=fast). More would gain
+# little, because each inference uses several threads.
+MAX_PARALLEL = 4
+# The ring slots that a lossless source may hold: one per running inference, plus the next frame,
+# one being prepared and one waiting.
+LOSSLESS_HELD = MAX_PARALLEL + 3
+# The frames in flight per lossless source: a full batch per lane. Most are already resized and hold
+# no slot.
+LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
+# A lossless source waits for the pipeline, so its frames cannot be late.
+NO_DEADLINE_NS = 3600 * 1_000_000_000
+# Global, so that keys keep increasing when a new pipeline takes over a result stream.
+_keys = itertools.count()
+
+
+class CameraPipeline:
+    """Runs the stages of one camera's frames.
+
+    *ports* has an entry for each stage that an executor runs: every inference and, in a cluster,
+    every stateless custom operator. *result_streams* is keyed by application. *queue* is the
+    camera's queue length.
+    """
+
+    def __init__(
+        self,
+        graph: StageGraph,
+        result_streams: Mapping[str, ResultStream],
+        ports: Mapping[int, Port],
+        clocks: Mapping[int, StageClock],
+        services: PipelineServices,
+        *,
+        lossless: bool = False,
+        queue: int = 1,
+    ) -> None:
+        self.graph = graph
+        self.result_streams = result_streams
+        self.ports = ports
+        self.keep_pixels = False
+        self.touched = False
+        self.lossless = lossless
+        self.ladders = RungChoice(graph)
+        self.backlog = OperatorBacklog(graph, queue)
+        self._patience_ns = max(graph.deadlines_ns.values())
+        self._clocks = clocks
+        self._services = services
+        self._latencies = StageLatencies()
+        self._order: dict[int, Sequencer[Any]] = {
+            stage.index: Sequencer() for stage in graph.stages.values() if stage.stateful
+        }
+        self._tasks: dict[int, FrameTask] = {}
+        self._stored = StoredValues(graph, services)
+        self._warned = False  # about excessive downscaling
+        self._checked: dict[int, int] = {}  # the frame width at which each detector was checked
+
+    def take_over(self, before: CameraPipeline) -> None:
+        """Inherits the state of each operator that *before* also has."""
+        for mine, theirs in self.graph.shared(before.graph):
+            mine.step = continued(mine.step, theirs.step)
+            if mine.regions is not None and theirs.regions is not None:
+                mine.regions.planner = theirs.regions.planner
+        self.keep_pixels, self._warned = before.keep_pixels, before._warned
+
+    def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
+        """Runs the selectors on a frame from the ring, and starts the stages that it needs."""
+        choice, values = self.graph.look(info, view, self._services.history)
+        for counter, rates in self._count_rates(choice.held_counters):
+            rates.hold(counter, info)
+        choice = self.ladders.thinned(choice, info.capture_mono_ns)
+        # Firmware may omit the capture time or use another clock; the deadline then counts from
+        # now.
+        known = not self.lossless and 0 < info.capture_mono_ns <= now_ns
+        base = info.capture_mono_ns if known else now_ns
+        wanted: list[PendingResult] = []
+        for requested in choice.requested:
+            stream = self.result_streams[requested.app]
+            if requested.verdict == "skipped_sample":
+                stream.channel.skip(info)
+            elif requested.verdict == "held":
+                stream.channel.hold(info)
+            else:
+                deadline = self.graph.deadlines_ns[requested.app]
+                patience = NO_DEADLINE_NS if self.lossless else deadline
+                wanted.append(PendingResult(stream, requested, base + patience))
+        if choice.stages:
+            self._start(info, view, base, wanted, choice.stages, values)
+        elif self.keep_pixels:
+            self._services.observed(self.graph.camera, info, view, ())
+
+    def abandon(self) -> None:
+        """Drops all frames in flight (``shutdown``)."""
+        missing = Missing(End("dropped", "shutdown"))
+        for task in list(self._tasks.values()):
+            for stage in task.stages:
+                if not task.settled(stage.index):
+                    task.values[stage.index] = missing
+            self._advance(task)
+
+    @property
+    def open_tasks(self) -> int:
+        return len(self._tasks)
+
+    @property
+    def oldest(self) -> FrameInfo | None:
+        """Returns the oldest frame in flight, or None."""
+        task = next(iter(self._tasks.values()), None)
+        return None if task is None else task.info
+
+    def skipped(self, frames: int) -> None:
+        """Counts *frames* that the capture worker left out because no sampler picks them."""
+        for stream in self.result_streams.values():
+            stream.channel.skip_unseen(frames)
+
+    def lost(self, frames: int) -> None:
+        """Counts *frames* that were overwritten in the ring before this node read them."""
+        for stream in self.result_streams.values():
+            stream.channel.lose(frames, "overrun")
+
+    def reject(self, info: FrameInfo, reason: str) -> None:
+        """Fails a frame whose pixels cannot be read, for every application."""
+        now = time.monotonic_ns()
+        missing = Missing(End("failed", f"{self._services.name}: {reason}"[:500]))
+        wanted = []
+        for app, stream in self.result_streams.items():
+            sinks = [(sink, output, -1) for sink, output in self.graph.sinks_of(app)]
+            requested = RequestedOutputs(app, "passed", {"": -1}, sinks, (-1,))
+            wanted.append(PendingResult(stream, requested, now))
+        self._start(info, None, now, wanted, (), {-1: missing})
+
+    def tick(self, now_ns: int) -> None:
+        """Stops waiting for results that have missed their deadline and block newer ones."""
+        self._latencies.look(self.graph, self._clocks, now_ns)
+        for index in self._order if self._tasks else ():
+            self._run_in_order(self.graph.stages[index], now_ns)
+        for stream in self.result_streams.values():
+            stream.release(now_ns)
+
+    def _start(
+        self,
+        info: FrameInfo,
+        view: FrameView | None,
+        base_ns: int,
+        wanted: list[PendingResult],
+        stages: Sequence[Stage],
+        values: dict[int, Any],
+    ) -> None:
+        key = next(_keys)
+        deadline = max(w.deadline_ns for w in wanted) if wanted else base_ns + self._patience_ns
+        task = FrameTask(key, info, view, base_ns, stages, values, wanted, deadline)
+        self._tasks[key] = task
+        for w in wanted:
+            w.stream.open(task, w.deadline_ns)
+        for stage in stages:
+            if stage.stateful:
+                self._order[stage.index].expect(key, deadline)
+        for counter, rates in self._count_rates(stages):
+            rates.offer(counter, info)
+        self._advance(task)
+
+    def _count_rates(self, stages: Sequence[Stage]) -> list[tuple[PlannedOperator, CountRates]]:
+        """Returns the counting operators among *stages*, once for each of their applications."""
+        return [
+            (stage.planned, self.result_streams[app].count_rates)
+            for stage in stages
+            if stage.is_counter
+            for app in stage.planned.applications
+        ]
+
+    def _advance(self, task: FrameTask) -> None:
+        """Starts every stage whose inputs are ready, and closes the results that are complete."""
+        for stage in task.stages:
+            if stage.index not in task.values and all(map(task.settled, stage.inputs)):
+                self._begin(task, stage, [task.values[i] for i in stage.inputs])
+        for index, twin in task.follows.items():
+            if task.settled(twin.index) and not task.settled(index):
+                task.values[index] = task.values[twin.index]
+                return self._advance(task)
+        self.backlog.advanced(task)
+        if task.view is not None and not self.keep_pixels:
+            self._release_pixels(task)
+        self._close(task)
+
+    def _begin(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        missing = [value for value in inputs if isinstance(value, Missing)]
+        routed = stage.index in self.ports and (not stage.own or self._is_routed(stage))
+        if stage.own and not missing and not self.lossless:
+            now, keeps = time.monotonic_ns(), self.keep_pixels
+            if not self.backlog.admit(task, stage, now, routed=routed, keeps_pixels=keeps):
+                missing = [Missing(End("dropped", "backlog"))]
+        if stage.stateful:
+            # A frame without input ends now: it must not hold its pixels while it waits its turn.
+            task.values[stage.index] = missing[0] if missing else Mark.RUNNING
+            self._order[stage.index].settle(task.key, missing[0] if missing else inputs)
+            self._run_in_order(stage, time.monotonic_ns())
+        elif missing:
+            task.values[stage.index] = missing[0]
+        elif routed:
+            self._infer(task, stage, inputs)
+        elif stage.own:
+            task.made.append(stage.index)
+            task.values[stage.index] = Mark.RUNNING
+            self._call(task, stage, inputs)
+        else:
+            task.values[stage.index] = self._run(task, stage, inputs)
+
+    def _is_routed(self, stage: Stage) -> bool:
+        """Returns whether calls of the custom *stage*, which has a port, go to the balancer."""
+        # The port of an id leads to one application's worker, which others must not depend on.
+        owner = getattr(self.ports[stage.index].model, "owner", "")
+        return owner == stage.planned.owner and not self._latencies.is_brief(stage.index)
+
+    def _run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
+        """Runs a built-in operator on the dispatcher. Returns its value, or Missing if it fails."""
+        started = time.monotonic_ns()
+        try:
+            return stage.run(inputs, task.info)
+        except Exception as error:
+            return self._failure(stage, error)
+        finally:
+            self._clocks[stage.index].latency.add(time.monotonic_ns() - started)
+
+    def _infer(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        runs = self.ladders.begin(task, stage)
+        task.made.append(stage.index)
+        task.values[stage.index] = Mark.RUNNING
+        control = stage.regions
+        if stage.twin is not None and self._equals_twin(task, stage, stage.twin, runs):
+            task.follows[stage.index] = stage.twin
+        elif control is not None and self.lossless and control.in_flight:
+            control.waiting.append(partial(self._resume, task, stage, inputs))
+        else:
+            task.values[stage.index] = self._submit(task, stage, inputs)
+
+    def _equals_twin(self, task: FrameTask, stage: Stage, twin: Stage, runs: Stage) -> bool:
+        """Returns whether the exact *twin* computes the value of *stage* for this frame anyway."""
+        same = twin.planned.exact and runs is stage and twin in task.stages
+        return same and not self._stored.is_adapted(stage)
+
+    def _resume(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        if task.key in self._tasks:
+            self._settle(task, stage, self._submit(task, stage, inputs))
+
+    def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
+        """Submits the groups of an inference. Returns its value if it is available immediately,
+        otherwise ``Mark.RUNNING``.
+        """
+        runs = self.ladders.runs(task, stage)
+        port, control = self.ports[runs.index], stage.regions
+        images = stage.asks(inputs, task.info)
+        if not images:
+            return []
+        try:
+            known = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
+        except EdgeError as error:
+            return self._failure(stage, error)
+        if known is not None:
+            task.known[stage.index] = known.made_by
+            return self._value(task, stage, known.values)
+        if control is not None and not control.has_room:
+            return Missing(End("dropped", "queue"))
+        frame = None
+        if runs.planned.kind == "detect" and not stage.on_backbone:
+            view: FrameView = inputs[0]
+            if control is not None:
+                frame = control.begin(view, task.info, exact=port.exact or self.lossless)
+            elif not self._warned and self._checked.get(stage.index) != task.info.width:
+                self._checked[stage.index] = task.info.width
+                self._warned = warn_if_downscaled(stage.planned, view)
+            view = self._adapt(task, stage, runs, view)
+            boxes = [view.box] if frame is None else [region.box for region in frame.plan.regions]
+            images = [ImageRegion(view.source, view.colour, box) for box in boxes]
+        starts = range(0, len(images), port.group)
+        task.crops[stage.index] = CropResults([None] * len(images), len(starts), frame=frame)
+        if not images:
+            return self._complete(task, stage)
+        deadline = self._job_deadline(task, stage, time.monotonic_ns())
+        for first in starts:
+            self._ask(task, stage, first, images[first : first + port.group], deadline)
+        return task.values[stage.index]
+
+    def _adapt(self, task: FrameTask, stage: Stage, runs: Stage, view: FrameView) -> FrameView:
+        """Attaches the camera's score head to *task*, if there is one. Returns the detector's
+        input."""
+        heads = self._services.heads
+        if heads is None or self.ports[runs.index].exact:
+            return view
+        rescoring = heads.look(self.graph.camera, runs.planned, task.info, view)
+        if rescoring is None:
+            return view
+        task.rescored[stage.index] = rescoring
+        return rescoring.lit(view)
+
+    def _ask(
+        self, task: FrameTask, stage: Stage, first: int, pictures: Sequence[Any], deadline_ns: int
+    ) -> None:
+        port = self.ports[self.ladders.runs(task, stage).index]
+        holds_frame = False
+        if port.terms is not None:
+            deadline_ns = self._latencies.until(stage.index, deadline_ns, time.monotonic_ns())
+            holds_frame = self.keep_pixels or task.needs_pixels_later()
+        if stage.index in task.rescored:
+            port = replace(port, options=task.rescored[stage.index].options(port.options))
+        done = partial(self._inferred, task, stage, first)
+        if stage.regions is not None:
+            stage.regions.in_flight += len(pictures)
+            done = partial(stage.regions.ended, len(pictures), done)
+        self._services.infer(port, pictures, deadline_ns, done, task.started_ns, holds_frame)
+
+    def _job_deadline(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
+        """Returns the earliest deadline after *after_ns* among the applications that need this
+        stage, or the frame's last deadline if there is none.
+        """
+        apps = stage.planned.applications
+        if stage.twin is not None and stage.planned.exact:
+            apps |= stage.twin.planned.applications
+        wanting = [w.deadline_ns for w in task.wanted if w.requested.app in apps]
+        return min((d for d in wanting if d > after_ns), default=task.deadline_ns)
+
+    def _inferred(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> None:
+        if task.key not in self._tasks:
+            return  # the frame was abandoned
+        if outcome.dropped == "deadline" and self._try_later(task, stage, first, outcome):
+            return
+        if stage.own and outcome.dropped is None:
+            self.backlog.returned(stage, outcome.error, time.monotonic_ns())
+        gathered = task.crops[stage.index]
+        gathered.left -= 1
+        task.times.append(outcome.times)
+        runs = self.ladders.runs(task, stage)
+        clock = self._clocks[runs.index]
+        clock.latency.add(outcome.times.prepare + outcome.times.infer + outcome.times.decode)
+        if outcome.execution is not None:
+            gathered.elsewhere.append(outcome)
+        else:
+            gathered.here += outcome.values is not None
+        if outcome.values is not None:
+            gathered.values[first : first + len(outcome.values)] = outcome.values
+        elif task.values[stage.index] is Mark.RUNNING:
+            if stage.regions and gathered.frame and outcome.dropped in ("deadline", "queue"):
+                stage.regions.missed(gathered.frame)
+            self._settle(task, stage, self._missing(stage, outcome))
+        if gathered.left == 0 and task.values[stage.index] is Mark.RUNNING:
+            self._settle(task, stage, self._complete(task, stage))
+
+    def _complete(self, task: FrameTask, stage: Stage) -> Any:
+        """Returns the value of an inference whose groups have all completed, and stores it."""
+        gathered = task.crops[stage.index]
+        values = gathered.values
+        if stage.regions is not None and gathered.frame is not None:
+            in_time = time.monotonic_ns() <= task.deadline_ns
+            values = stage.regions.finish(gathered.frame, values, in_time=in_time)
+        if stage.index in task.rescored:
+            values = [task.rescored[stage.index].scored(values[0]), *values[1:]]
+        runs = self.ladders.runs(task, stage)
+        self._stored.keep(task.info, stage, runs, values, partial(self._stage_made_by, task, stage))
+        return self._value(task, stage, values)
+
+    def _value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
+        """Converts an inference's *values* from their stored form to the stage's value."""
+        model = stage.planned.model
+        if model is not None and self.ladders.runs(task, stage) is not stage:
+            values = [in_classes_of(values[0], model.labels), *values[1:]]
+        if stage.regions is not None:
+            task.regions[stage.index] = values[1]
+        return stage.gathered(values)
+
+    def _try_later(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> bool:
+        """Resubmits a dropped request if another application has a later deadline."""
+        request = outcome.request
+        assert request is not None
+        placed = request.terms is not None
+        given = request.deadline_ns + (self._latencies.after(stage.index) if placed else 0)
+        later = self._job_deadline(task, stage, given)
+        if later <= given or task.values.get(stage.index) is not Mark.RUNNING:
+            return False
+        self._ask(task, stage, first, request.pictures, later)
+        return True
+
+    def _call(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> None:
+        run = partial(stage.run, inputs, task.info)
+        self._services.call(
+            stage.thread, run, partial(self._called, task, stage), lossless=self.lossless
+        )
+
+    def _called(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
+        if task.key not in self._tasks:
+            return  # the frame was abandoned
+        self._clocks[stage.index].latency.add(outcome.times.infer)
+        if outcome.dropped is None:
+            self.backlog.returned(stage, outcome.error, time.monotonic_ns())
+        value = outcome.values[0] if outcome.values else self._missing(stage, outcome)
+        self._settle(task, stage, value)
+
+    def _settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
+        if task.key not in self._tasks:
+            return  # the frame was abandoned
+        task.values[stage.index] = value
+        self._advance(task)
+        # Only then can frames be waiting in the ring for the room that this one has made.
+        self.touched = self.touched or self.lossless or bool(self._tasks)
+
+    def _run_in_order(self, stage: Stage, now_ns: int) -> None:
+        for key, found in self._order[stage.index].ready(now_ns):
+            task = self._tasks.get(key)
+            if task is None:
+                continue  # the frame was abandoned
+            if found is None:
+                self._settle(task, stage, Missing(End("dropped", "deadline")))
+            elif isinstance(found, Missing):
+                continue  # settled when it arrived
+            elif stage.own:
+                self._call(task, stage, found)
+            else:
+                self._settle(task, stage, self._run(task, stage, found))
+
+    def _missing(self, stage: Stage, outcome: Outcome) -> Missing:
+        if outcome.dropped is not None:
+            return Missing(End("dropped", outcome.dropped))
+        assert outcome.error is not None
+        return self._failure(stage, outcome.error)
+
+    def _failure(self, stage: Stage, error: Exception) -> Missing:
+        node = error.node if isinstance(error, PeerFailed) else self._services.name
+        # A script's error already includes the location in the user's file.
+        where = node if isinstance(error, ProgramError) else f"{node}: {stage.where}"
+        if isinstance(error, BackendError) and error.backend:
+            where += f": {error.backend}:{error.device}"
+        what = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
+        if not isinstance(error, EdgeError):
+            words = f"{stage.where} failed on {self.graph.camera}"
+            _seldom.warn(words, error, time.monotonic_ns())
+        return Missing(End("failed", f"{where}: {' '.join(what.split())}"[:500]))
+
+    def _release_pixels(self, task: FrameTask) -> None:
+        for stage in task.stages:
+            waits = stage.stateful and task.values.get(stage.index) is Mark.RUNNING
+            if stage.takes_frames and (waits or stage.index not in task.values):
+                return
+        for index, value in task.values.items():
+            if isinstance(value, FrameView):
+                task.values[index] = Mark.GONE
+        task.view = None
+
+    def _close(self, task: FrameTask) -> None:
+        for wanted in list(task.wanted):
+            if all(map(task.settled, wanted.requested.operators)):
+                task.wanted.remove(wanted)
+                now = time.monotonic_ns()
+                made_by = self._made_by(task, wanted.requested.app)
+                task.ended.append(wanted.stream.close(task, wanted, made_by, now))
+                wanted.stream.release(now)
+        if task.wanted or task.key not in self._tasks or task.running():
+            return
+        del self._tasks[task.key]
+        for counter, rates in self._count_rates(task.stages):
+            rates.finish(counter, analysed=not isinstance(task.values.get(counter.index), Missing))
+        if task.view is not None:
+            self._services.observed(self.graph.camera, task.info, task.view, task.ended)
+            task.view = None
+
+    def _made_by(self, task: FrameTask, app: str) -> list[Provenance]:
+        return [
+            provenance
+            for stage in task.stages
+            if stage.index in task.made and app in stage.planned.applications
+            for provenance in self._stage_made_by(task, stage)
+        ]
+
+    def _stage_made_by(self, task: FrameTask, stage: Stage) -> list[Provenance]:
+        stage = task.follows.get(stage.index, stage)
+        if stage.index in task.known:
+            return task.known[stage.index]
+        runs = self.ladders.runs(task, stage)
+        made_by: list[Provenance] = []
+        gathered = task.crops.get(stage.index)
+        elsewhere = gathered.elsewhere if gathered else []
+        camera = self.graph.camera
+        if not elsewhere or (gathered and gathered.here):
+            here = self._services.provenance(runs, camera)
+            made_by += () if here is None else (here,)
+        once = {outcome.execution: outcome for outcome in elsewhere}
+        made_by += [self._services.provenance_of(runs, camera, o) for o in once.values()]
+        rescoring = task.rescored.get(stage.index)
+        return made_by if rescoring is None else [*map(rescoring.made_by, made_by)]

@@ -1,0 +1,201 @@
+"""Provides live previews with results. It does no work while no preview is open."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.runtime.pipeline.results import FrameResult
+from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.values import Detections
+
+# Results that arrive at least this often are shown on their own frames. Otherwise the video
+# continues between results, with the last boxes drawn on it.
+_RESULTS_EVERY_NS = 250_000_000
+_PICTURES_EVERY_NS = 60_000_000
+# How long boxes remain after the following frames were dropped or failed.
+_BOXES_STAY_NS = 2_000_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class _Found:
+    """Holds one application's latest results, by ``"application.output"``."""
+
+    sequence: int
+    capture_utc_ns: int
+    detections: Mapping[str, Detections]
+    measurements: Mapping[str, Any]
+    regions: Sequence[Detections]
+
+
+class LivePicture:
+    """Builds the preview of one camera; *close* is called with it when it ends.
+
+    An application's boxes remain until its next result, since skipped, held and dropped frames add
+    no information. Time steps back only once, when results become frequent enough to be shown on
+    their own frames.
+    """
+
+    def __init__(self, close: Callable[[LivePicture], None] = lambda picture: None) -> None:
+        self.frame: PreviewFrame | None = None
+        self._close = close
+        self._found: dict[str, _Found] = {}
+        self._result_ns = -_RESULTS_EVERY_NS
+        self._in_step = False
+
+    def latest(self) -> PreviewFrame | None:
+        return self.frame
+
+    def close(self) -> None:
+        self._close(self)
+
+    def update(
+        self,
+        info: FrameInfo,
+        view: FrameView,
+        results: Sequence[FrameResult],
+        shapes: Mapping[str, Sequence[PreviewShape]],
+        now_ns: int,
+    ) -> None:
+        """Adds a completed frame, with its results: none if it was skipped or held.
+
+        *shapes* has the lines and zones of each application that runs on the camera. Pixels are
+        copied, so that no slot of the ring is held.
+        """
+        shown = self.frame
+        if shown is not None and shown.incarnation != info.incarnation:
+            shown = None
+            self._found.clear()
+        seen = self._take(info, results)
+        if seen:
+            self._in_step = now_ns - self._result_ns < _RESULTS_EVERY_NS
+            self._result_ns = now_ns
+        elif self._in_step and now_ns - self._result_ns < _RESULTS_EVERY_NS:
+            return
+        since = None if shown is None else info.capture_utc_ns - shown.capture_utc_ns
+        if since is None or since > _PICTURES_EVERY_NS or (seen and self._in_step):
+            pixels = (view.image[..., ::-1] if view.colour == "RGB" else view.image).copy()
+            sequence, captured = info.sequence, info.capture_utc_ns
+        elif shown is not None and seen:
+            pixels, sequence, captured = shown.pixels, shown.sequence, shown.capture_utc_ns
+        else:
+            return
+        found = [one for app, one in self._found.items() if app in shapes]
+        self.frame = PreviewFrame(
+            info.incarnation,
+            sequence,
+            captured,
+            pixels,
+            {name: value for one in found for name, value in one.detections.items()},
+            {name: value for one in found for name, value in one.measurements.items()},
+            tuple(shape for each in shapes.values() for shape in each),
+            tuple(regions for one in found for regions in one.regions),
+        )
+
+    def _take(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
+        """Stores the outputs of *results*. Returns whether any were new."""
+        new = False
+        for result in results:
+            app = result.record.app
+            before = self._found.get(app)
+            if result.values is not None:
+                if before is None or before.sequence < info.sequence:
+                    self._found[app] = _found(info, result, result.values)
+                    new = True
+            elif before and info.capture_utc_ns - before.capture_utc_ns > _BOXES_STAY_NS:
+                del self._found[app]
+        return new
+
+
+class Previews:
+    """Holds the newest frame of each camera with an open preview.
+
+    *keep* is notified whether a camera's pixels are needed. *plan* returns the running plan.
+    """
+
+    def __init__(
+        self, keep: Callable[[str, bool], None], plan: Callable[[], ExecutionPlan | None]
+    ) -> None:
+        self._keep = keep
+        self._plan = plan
+        self._lock = threading.Lock()
+        self._pictures: dict[str, set[LivePicture]] = {}
+
+    def open(self, camera: str) -> LivePicture:
+        """Opens a preview of *camera*."""
+        picture = LivePicture(partial(self._forget, camera))
+        with self._lock:
+            self._pictures.setdefault(camera, set()).add(picture)
+            self._keep(camera, True)
+        return picture
+
+    def resume(self, cameras: Iterable[str]) -> None:
+        """Asks again for the pixels of those reopened *cameras* that have a preview."""
+        with self._lock:
+            for camera in self._pictures.keys() & cameras:
+                self._keep(camera, True)
+
+    def _forget(self, camera: str, picture: LivePicture) -> None:
+        with self._lock:
+            left = self._pictures.get(camera, set())
+            left.discard(picture)
+            if left:
+                return
+            self._pictures.pop(camera, None)
+            self._keep(camera, False)
+
+    def show(
+        self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
+    ) -> None:
+        """Passes a completed frame and its results to the previews of *camera*."""
+        with self._lock:
+            pictures, plan = self._pictures.get(camera), self._plan()
+            if pictures and plan is not None:
+                shapes, now = shapes_on(plan, camera), time.monotonic_ns()
+                for picture in pictures:
+                    picture.update(info, view, results, shapes, now)
+
+    def close(self) -> None:
+        """Stops updating all previews."""
+        with self._lock:
+            self._pictures.clear()
+
+
+def shapes_on(plan: ExecutionPlan, camera: str) -> dict[str, list[PreviewShape]]:
+    """Returns the lines and zones of *camera*, by the applications that run on it."""
+    shapes: dict[str, list[PreviewShape]] = {}
+    for app in plan.applications_on(camera):
+        outputs: dict[int, list[str]] = {}
+        for name, index in plan.outputs[app, camera].items():
+            outputs.setdefault(index, []).append(f"{app}.{name}")
+        measured: dict[tuple[bool, Any], list[str]] = {}
+        for operator in plan.operators:
+            if operator.camera != camera or app not in operator.applications or operator.custom:
+                continue
+            for parameter in ("line", "polygon", "zone"):
+                points = operator.params.get(parameter)
+                if points is not None:
+                    names = measured.setdefault((parameter == "line", points), [])
+                    names += outputs.get(operator.index, ())
+        shapes[app] = [
+            PreviewShape(line, points, tuple(names)) for (line, points), names in measured.items()
+        ]
+    return shapes
+
+
+def _found(info: FrameInfo, result: FrameResult, values: Mapping[str, Any]) -> _Found:
+    app, outputs = result.record.app, result.record.outputs or {}
+    detections = {name: value for name, value in values.items() if isinstance(value, Detections)}
+    return _Found(
+        info.sequence,
+        info.capture_utc_ns,
+        {f"{app}.{name}": value for name, value in detections.items()},
+        {f"{app}.{name}": outputs[name] for name in values if name not in detections},
+        result.regions,
+    )

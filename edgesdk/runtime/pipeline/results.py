@@ -1,0 +1,561 @@
+"""Builds result records, and delivers them to sinks and firmware in capture order."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from edgesdk.capture import Kind, Source
+from edgesdk.config import Config, ResultsConfig
+from edgesdk.core.results import ResultWriter
+from edgesdk.errors import RingError
+from edgesdk.graph import execution_id
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung
+from edgesdk.runtime.accounting.count_rates import CountRates
+from edgesdk.runtime.accounting.latency import LatencyHistogram
+from edgesdk.runtime.accounting.ledger import Channel, End, Journal, UnfinishedEntry, read_tail
+from edgesdk.runtime.accounting.recovery import CrashRecovery
+from edgesdk.runtime.execution.request import Execution, Times, version_of
+from edgesdk.runtime.node_spec import state_directory
+from edgesdk.runtime.pipeline.stages import FrameTask, Missing, PendingResult, worst
+from edgesdk.sinks import Sink, SinkSet
+from edgesdk.sinks.jobs import JobResults
+from edgesdk.sinks.jsonl import JsonLinesSink
+from edgesdk.sinks.outbox import Outbox, OutboxLimits
+from edgesdk.sinks.rotation import Rotation
+from edgesdk.support.durations import parse_size
+from edgesdk.support.records import (
+    CaptureTime,
+    Offload,
+    Provenance,
+    ResultRecord,
+    SinkStats,
+    StageTimes,
+    encode,
+)
+from edgesdk.values import Detections, Measurement, plain
+
+log = logging.getLogger(__name__)
+
+_TRY_AGAIN_NS = 1_000_000_000
+_RESTART = "restart: the process ended before this frame had its result"
+# The limit on records awaiting delivery. Beyond it, the oldest is treated as delivered.
+_AWAITED = 8192
+# How long the records of an earlier run may take to reach the disk before its journal is cleared.
+_RECOVER_S = 2.0
+
+
+def decoder_of(source: Source) -> str:
+    """Names the libraries that decode a source, live or recorded. The text is hashed into execution
+    ids.
+    """
+    if source.kind in (Kind.RING, Kind.SYNTHETIC):
+        return str(source.kind.value)
+    libraries = ("av", "opencv-contrib-python-headless")
+    # Resizing the planes gives slightly different pixels than resizing a converted frame.
+    found = [*(f"{name} {version_of(name)}" for name in libraries), "YUV planes"]
+    return ", ".join([*found, "any chip"] if source.decode == "auto" else found)
+
+
+def provenance(
+    operator: PlannedOperator, ran: Execution, *, decoder: str, offload: Offload | None = None
+) -> Provenance:
+    """Returns one operator's provenance. Without *offload* it is the same for all frames of a
+    camera.
+
+    The execution id covers the operator and everything that affects its output, so equal ids mean
+    identical bytes on any node. *decoder* names the camera's video decoder.
+    """
+    return Provenance(
+        operator=operator.name,
+        id=operator.id,
+        execution_id=execution_id(
+            operator.id,
+            variant_sha256=ran.model,
+            backend=ran.backend,
+            backend_version=ran.backend_version,
+            device=f"{ran.executed_on} {ran.hardware}",
+            precision=ran.precision,
+            decoder=decoder,
+            codec=ran.codec,
+        ),
+        model=ran.model,
+        card=operator.name if operator.model is None else operator.model.name,
+        backend=ran.backend,
+        backend_version=ran.backend_version,
+        precision=ran.precision,
+        executed_on=f"{ran.node}/{ran.backend}:{ran.device}",
+        evidence=ran.evidence,
+        offload=offload,
+    )
+
+
+def record(
+    app: str,
+    camera: str,
+    info: FrameInfo,
+    end: End,
+    outputs: Mapping[str, Any] | None = None,
+    made_by: Sequence[Provenance] = (),
+    times: StageTimes = StageTimes(),  # noqa: B008 - immutable
+    rungs: Sequence[PlannedRung] = (),
+) -> ResultRecord:
+    """Returns the record of one frame. *outputs* are values of :mod:`edgesdk.values` by name, or
+    None."""
+    return ResultRecord(
+        app=app,
+        camera=camera,
+        incarnation=info.incarnation,
+        sequence=info.sequence,
+        state=end.state,
+        reason=end.reason,
+        captured=CaptureTime(utc_ns=info.capture_utc_ns, mono_ns=info.capture_mono_ns),
+        width=info.width,
+        height=info.height,
+        outputs=None if outputs is None else {k: _json(v) for k, v in outputs.items()},
+        provenance=list(made_by),
+        timings_ns=times,
+        rung=max(rung.number for rung in rungs) if rungs else 0,
+        accuracy=round(math.prod((r.accuracy for r in rungs), start=1.0), 4) if rungs else 1.0,
+    )
+
+
+def _json(value: Any) -> Any:
+    to_json = getattr(value, "to_json", None)
+    return value if to_json is None else to_json()
+
+
+T = TypeVar("T")
+
+
+class Sequencer(Generic[T]):
+    """Reorders one camera's results for one consumer. Pure (``now_ns`` is an argument) and not
+    thread-safe.
+
+    Keys are announced in order, settled in any order, and released in order. A missing key is
+    skipped only once its deadline has passed and a newer result is waiting behind it.
+    """
+
+    def __init__(self) -> None:
+        self._deadlines: dict[int, int] = {}
+        self._settled: dict[int, T] = {}
+        self._last = -1
+
+    def expect(self, key: int, deadline_ns: int) -> None:
+        """Announces *key*, which must be greater than all earlier keys, with its deadline."""
+        if key <= self._last:
+            raise ValueError(f"key {key} after {self._last}")
+        self._last = key
+        self._deadlines[key] = deadline_ns
+
+    def settle(self, key: int, value: T) -> bool:
+        """Stores the result for *key*. Returns False if it was already skipped or settled."""
+        if key not in self._deadlines or key in self._settled:
+            return False
+        self._settled[key] = value
+        return True
+
+    def ready(self, now_ns: int) -> list[tuple[int, T | None]]:
+        """Returns the keys that can be released, in order, with their results; None for a missed
+        deadline.
+        """
+        out: list[tuple[int, T | None]] = []
+        while self._settled:
+            key, deadline_ns = next(iter(self._deadlines.items()))
+            if key not in self._settled and deadline_ns > now_ns:
+                break
+            del self._deadlines[key]
+            out.append((key, self._settled.pop(key, None)))
+        return out
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class FrameResult:
+    """Holds a record and the values behind it (None if it has no outputs).
+
+    *declared* holds the records for the sinks that the application's streams declare. *regions*
+    holds the regions of each detector that runs on regions, labelled by kind.
+    """
+
+    record: ResultRecord
+    values: Mapping[str, Any] | None
+    declared: Sequence[tuple[Sink, ResultRecord]]
+    regions: Sequence[Detections] = ()
+
+
+class ResultStream:
+    """Completes the frames of one application on one camera, and delivers their records in order.
+
+    *deliver* is called once per record, in capture order except for records that were skipped for
+    lateness. It receives a function to call on the dispatcher once the record has reached its
+    sinks. Owned by the dispatcher.
+    """
+
+    def __init__(
+        self, channel: Channel, deliver: Callable[[FrameResult, Callable[[], None]], None]
+    ) -> None:
+        self.channel = channel
+        self.latency = LatencyHistogram()
+        self.count_rates = CountRates()
+        self.last_outputs: dict[str, Any] = {}
+        self.last_rung = 0, 1.0
+        """The rung number and accuracy of the last record."""
+        self.last_failure = 0, ""
+        """The time and reason of the last failed frame."""
+        self.is_failing = False
+        """Whether no frame has produced a result since then."""
+        self._deliver = deliver
+        self._order: Sequencer[tuple[FrameInfo, FrameResult]] = Sequencer()
+
+    def open(self, task: FrameTask, deadline_ns: int) -> None:
+        """Opens a frame's ledger entry."""
+        self.channel.open(task.info)
+        self._order.expect(task.key, deadline_ns)
+
+    def close(
+        self, task: FrameTask, wanted: PendingResult, made_by: Sequence[Provenance], now_ns: int
+    ) -> FrameResult:
+        """Completes *task* for this application and returns its result. All of its stages must be
+        settled.
+        """
+        requested, app = wanted.requested, self.channel.app
+        values = {index: task.values[index] for index in requested.operators}
+        missing = [value for value in values.values() if isinstance(value, Missing)]
+        found = {name: values[index] for name, index in requested.outputs.items()}
+        took = now_ns - task.started_ns
+        unsayable = None if missing else _unsayable(found)
+        outputs = None
+        if missing:
+            end = worst(missing)
+        elif unsayable is not None:
+            end = End("failed", unsayable)
+        else:
+            end, outputs = End("late" if now_ns > wanted.deadline_ns else "ok"), found
+            self.latency.add(took)
+        times, rungs = _total_times(task.times, took), task.rungs_of(app) if task.rungs else ()
+        made = record(app, self.channel.camera, task.info, end, outputs, made_by, times, rungs)
+        if outputs is None:
+            declared = [(sink, made) for sink in dict.fromkeys(s for s, *_ in requested.sinks)]
+        else:
+            declared = [(s, _with_output(made, name, values[i])) for s, name, i in requested.sinks]
+        result = FrameResult(made, outputs, declared, task.regions_of(app))
+        if end.state == "failed":
+            self.last_failure, self.is_failing = (now_ns, end.reason or ""), True
+        elif outputs is not None:
+            self.is_failing = False
+        if self.channel.close(task.info, end):
+            self.last_rung = made.rung, made.accuracy
+            if made.outputs is not None:
+                self.last_outputs = made.outputs
+            if not self._order.settle(task.key, (task.info, result)):
+                self._hand_over(task.info, result)
+        return result
+
+    def release(self, now_ns: int) -> None:
+        """Delivers the records that are next in order."""
+        for _, found in self._order.ready(now_ns):
+            if found is not None:
+                self._hand_over(*found)
+
+    def _hand_over(self, info: FrameInfo, result: FrameResult) -> None:
+        self._deliver(result, partial(self.channel.delivered, info))
+
+
+def _total_times(each: Iterable[Times], took_ns: int) -> StageTimes:
+    queue = prepare = infer = decode = wire = 0
+    for times in each:
+        queue += times.queue
+        prepare += times.prepare
+        infer += times.infer
+        decode += times.decode
+        wire += times.wire
+    return StageTimes(
+        queue=queue, prepare=prepare, infer=infer, decode=decode, wire=wire, total=max(0, took_ns)
+    )
+
+
+def _with_output(made: ResultRecord, output: str, value: Any) -> ResultRecord:
+    """Returns a copy of the record *made* with one output and a distinct id, because a sink may
+    receive several for one frame.
+    """
+    return msgspec.structs.replace(made, id=f"{made.id}/{output}", outputs={output: _json(value)})
+
+
+def _unsayable(outputs: Mapping[str, Any]) -> str | None:
+    """Returns why *outputs* cannot be encoded, or None. Custom operators may return any type."""
+    for name, value in outputs.items():
+        built_in = isinstance(value, Detections) and not value.attributes
+        if not built_in and not _has_json_form(value):
+            kind = type(value).__name__
+            what = "and its content" if hasattr(value, "to_json") else "which"
+            return f"output {name!r} is a {kind}, {what} has no JSON form"
+    return None
+
+
+def _has_json_form(value: Any) -> bool:
+    try:
+        encode(_of_users(value))
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return False
+    return True
+
+
+def _of_users(value: Any) -> Any:
+    """Returns the part of *value* that may come from a custom operator."""
+    if isinstance(value, Measurement):
+        return plain(value.fields)
+    if isinstance(value, Detections):
+        return plain(value.attributes)
+    return None if hasattr(value, "to_json") else value
+
+
+class ResultsRing:
+    """Publishes frame results in ``NAME.results`` for the firmware that writes the ring *ring*.
+
+    The firmware may restart at any time. *epoch_of* maps an incarnation to the ring's epoch. A
+    result carries the application's first detections (tracks are preferred) and the first two
+    integers of its first measurement. If another agent owns the results ring, that is logged once
+    and opening is retried. Owned by the dispatcher.
+    """
+
+    def __init__(self, ring: str, camera: str, epoch_of: Callable[[int], int]) -> None:
+        self._ring = ring
+        self._camera = camera
+        self._epoch_of = epoch_of
+        self._writer: ResultWriter | None = None
+        self._try_at_ns = 0
+        self._told = False
+
+    def tell(self, result: FrameResult) -> None:
+        """Publishes a frame's result. Never blocks or raises."""
+        if self._writer is None and time.monotonic_ns() >= self._try_at_ns:
+            self._open()
+        if self._writer is None:
+            return
+        record, values = result.record, result.values or {}
+        try:
+            self._writer.publish(
+                record.sequence,
+                record.captured.mono_ns,
+                record.state,
+                _detections(values),
+                epoch=max(0, self._epoch_of(record.incarnation)),
+                measure=_measure(values),
+                application=record.app,
+                camera=self._camera,
+            )
+        except RingError as error:
+            log.debug("camera %s: a result was not sent to its firmware: %s", self._camera, error)
+
+    def close(self) -> None:
+        """Closes the results ring."""
+        if self._writer is not None:
+            self._writer.close()
+            self._writer = None
+
+    def _open(self) -> None:
+        try:
+            self._writer, self._told = ResultWriter(self._ring), False
+        except (RingError, OSError) as error:
+            self._try_at_ns = time.monotonic_ns() + _TRY_AGAIN_NS
+            if not self._told:
+                log.warning("camera %s: %s; its firmware receives no results", self._camera, error)
+            self._told = True
+
+
+def _detections(values: Mapping[str, Any]) -> Detections | None:
+    found = [value for value in values.values() if isinstance(value, Detections)]
+    return next((value for value in found if value.track_ids is not None), next(iter(found), None))
+
+
+def _measure(values: Mapping[str, Any]) -> tuple[int, int]:
+    for value in values.values():
+        if isinstance(value, Measurement):
+            first, second, *_ = *(n for n in value.fields.values() if type(n) is int), 0, 0
+            return first, second
+    return 0, 0
+
+
+class ResultStore:
+    """Delivers each record to its sinks, and tracks the frames whose records are not yet written.
+
+    A frame's journal entry is cleared (see :meth:`Channel.delivered`) once its record is in every
+    file, in the history and in every outbox on disk. Owned by the dispatcher, except for
+    :meth:`start`, :meth:`open_declared`, :meth:`stats` and :meth:`close`.
+
+    Attributes:
+        sinks: All open sinks.
+        everything: The sinks that receive the records of all applications.
+        journal: None if no result outlives the process.
+        incarnations: Each camera's last incarnation, including earlier runs.
+        jobs: On a standing node, stores results for the cluster's administrators.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._state = state_directory(config.node)
+        outbox = config.outbox
+        self._limits = OutboxLimits(records=outbox.records, bytes=outbox.megabytes << 20)
+        self.sinks = SinkSet(self._state, self._limits)
+        self.everything: list[Sink] = []
+        self.jobs: JobResults | None = None
+        self.journal: Journal | None = None
+        self.incarnations: dict[str, int] = {}
+        self._rings: dict[str, ResultsRing] = {}
+        self._recovery = CrashRecovery()
+        self._awaited: deque[tuple[dict[Outbox, int], Callable[[], None]]] = deque()
+
+    def start(
+        self,
+        plan: ExecutionPlan,
+        *,
+        node: str,
+        out: Path | None,
+        on_result: Callable[[dict[str, Any]], object] | None,
+        history: Sink | None = None,
+        standing: bool = False,
+    ) -> None:
+        """Opens the journal and the sinks of a run: those of *plan*, *out*, *on_result* and the
+        *history*.
+
+        Frames that an earlier run left open get their records. A *standing* node's sinks can
+        change, so it has one journal for all of them. Raises SinkError.
+        """
+        if out is not None:
+            self.everything.append(self.sinks.open("jsonl", {"path": out}))
+        if on_result is not None:
+            self.everything.append(self.sinks.open("callback", {"function": on_result}))
+        if history is not None:
+            self.sinks.add(history)
+            self.everything.append(history)
+        if standing:
+            self.jobs = JobResults(self._state / "jobs", self._limits)
+        sinks = {*self.everything, *self.open_declared(plan)}
+        if not standing and not any(sink.is_durable for sink in sinks):
+            return
+        files = sorted({sink.target for sink in sinks if sink.writes_file})
+        name = "node" if standing else _journal_name(files, plan)
+        self.journal = Journal(self._state / "ledger", name, partial(self._recover, plan, node))
+        self.incarnations = dict(read_tail(files).incarnations)
+        for camera, number in self.journal.incarnations.items():
+            self.incarnations[camera] = max(number, self.incarnations.get(camera, 0))
+
+    def _recover(self, plan: ExecutionPlan, node: str, entries: Sequence[UnfinishedEntry]) -> None:
+        if not entries:
+            return
+        end = End("failed", f"{node}: {_RESTART}")
+        self._recovery = CrashRecovery(record(*entry, end) for entry in entries)
+        self._recovery.complete(self.everything)
+        if self.jobs is not None:
+            self.jobs.put_missing(self._recovery.records)
+        self.open_declared(plan)
+        outboxes = [sink.outbox for sink in self.sinks.opened() if sink.is_durable]
+        until = time.monotonic() + _RECOVER_S
+        while any(one.settled() < one.added for one in outboxes) and time.monotonic() < until:
+            time.sleep(0.01)  # outboxes signal new records, not that they have left memory
+
+    def open_declared(self, plan: ExecutionPlan) -> list[Sink]:
+        """Returns the sinks that *plan* declares, in its order. Raises SinkError, UsageError."""
+        sinks = [self.sinks.open(planned.kind, planned.params) for planned in plan.sinks]
+        self._recovery.complete_declared(plan, sinks, done=self.everything)
+        return sinks
+
+    def rotate(self, results: ResultsConfig) -> None:
+        """Applies the rotation of *results* to its file, and to no other."""
+        size = None if results.max_size is None else parse_size(results.max_size)
+        for sink in self.sinks.opened():
+            if isinstance(sink, JsonLinesSink):
+                is_named = (
+                    results.out and Path(results.out).resolve() == Path(sink.target).resolve()
+                )
+                rotation = Rotation(size, results.max_age, results.backups)
+                sink.set_rotation(rotation if is_named else Rotation())
+
+    def note_incarnation(self, camera: str, number: int) -> None:
+        """Records that *camera* reached incarnation *number*."""
+        if self.incarnations.get(camera, 0) < number:
+            self.incarnations[camera] = number
+            if self.journal is not None:
+                self.journal.note_incarnation(camera, number)
+
+    def open_ring(self, camera: str, ring: str, epoch_of: Callable[[int], int]) -> None:
+        """Starts publishing *camera*'s results to the firmware that writes *ring*."""
+        self._rings[camera] = ResultsRing(ring, camera, epoch_of)
+
+    def close_ring(self, camera: str) -> None:
+        """Closes the results ring of *camera*, if it has one."""
+        if camera in self._rings:
+            self._rings.pop(camera).close()
+
+    def deliver(self, result: FrameResult, forget: Callable[[], None]) -> None:
+        """Passes *result* to its sinks, and calls *forget* once its journal entry can
+        be cleared.
+        """
+        ring = self._rings.get(result.record.camera)
+        if ring is not None:
+            ring.tell(result)
+        outboxes: set[Outbox] = set()
+        if self.jobs is not None and (job := self.jobs.outbox(result.record.app)) is not None:
+            self.jobs.put(result.record)
+            outboxes.add(job)
+        for sink, one in (*((sink, result.record) for sink in self.everything), *result.declared):
+            sink.put(one)
+            if sink.is_durable:
+                outboxes.add(sink.outbox)
+        if not outboxes:
+            forget()
+            return
+        self._awaited.append(({outbox: outbox.added for outbox in outboxes}, forget))
+        if len(self._awaited) > _AWAITED:
+            self._awaited.popleft()[1]()
+
+    def acknowledge(self) -> None:
+        """Clears the journal entries whose records have reached all durable sinks."""
+        if self.journal is not None:
+            self.journal.retry()
+        while self._awaited and all(o.settled() >= n for o, n in self._awaited[0][0].items()):
+            self._awaited.popleft()[1]()
+
+    def forget(self, sinks: Iterable[Sink]) -> None:
+        """Stops waiting for *sinks*, which are closed."""
+        for sink in sinks:
+            for awaited, _ in self._awaited:
+                awaited.pop(sink.outbox, None)
+        self.acknowledge()
+
+    def stats(self) -> dict[str, SinkStats]:
+        """Returns each sink's delivery counters, by name."""
+        return {**self.sinks.stats(), **({} if self.jobs is None else self.jobs.stats())}
+
+    def close(self, timeout: float) -> None:
+        """Flushes for up to *timeout* seconds, and closes all sinks.
+
+        A standing node keeps its journal if a record was not delivered. Other journals are removed,
+        because the next run with the same file may have different applications.
+        """
+        for camera in list(self._rings):
+            self.close_ring(camera)
+        self.sinks.close(timeout)
+        if self.jobs is not None:
+            self.jobs.close(timeout)
+        self.acknowledge()
+        if self.journal is not None:
+            self.journal.close(clean=self.jobs is None or not self._awaited)
+
+
+def _journal_name(files: Sequence[str], plan: ExecutionPlan) -> str:
+    """Returns a name that is stable across runs with the same files or, without files, the same
+    applications and cameras.
+    """
+    what = [str(Path(file).resolve()) for file in files] or [f"{a}@{c}" for a, c in plan.outputs]
+    return hashlib.sha256("\n".join(sorted(what)).encode()).hexdigest()[:16]

@@ -1,0 +1,97 @@
+"""Defines what a camera's pipeline needs from its node: executors, a history, and ports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.sinks import Sink
+from edgesdk.support.records import Provenance
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.execution.request import Outcome, Terms
+    from edgesdk.runtime.pipeline.results import FrameResult
+    from edgesdk.runtime.pipeline.score_heads import ScoreHeads
+    from edgesdk.runtime.pipeline.stages import Stage
+
+
+class PipelineServices(Protocol):
+    """Does what a pipeline cannot do on the dispatcher's thread; see
+    :class:`~edgesdk.runtime.inference_service.InferenceService`."""
+
+    name: str
+    history: FrameHistory | None
+    heads: ScoreHeads | None
+
+    def call(
+        self,
+        thread: str,
+        function: Callable[[], Any],
+        done: Callable[[Outcome], None],
+        *,
+        lossless: bool,
+    ) -> None: ...
+    def infer(
+        self,
+        port: Port,
+        pictures: Sequence[Any],
+        deadline_ns: int,
+        done: Callable[[Outcome], None],
+        captured_ns: int = 0,
+        holds_frame: bool = False,
+    ) -> None: ...
+
+    def provenance(self, stage: Stage, camera: str) -> Provenance | None: ...
+    def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance: ...
+    def observed(
+        self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
+    ) -> None: ...
+
+
+class FrameHistory(Protocol):
+    """Stores and retrieves the values of a camera's frames; :mod:`edgesdk.history` implements it.
+
+    It is called on the dispatcher and must not block. *operator* is an operator id.
+
+    - ``sink`` receives all results; it is None if they are not stored.
+    - ``record`` returns the folder of a camera's recording, or is empty if it has none.
+    - ``incarnation`` returns the last incarnation with stored data, or 0.
+    - ``value`` returns the stored ``values`` and ``made_by`` of an operator's *count* images, or
+      None if they must be computed.
+    - ``gate`` returns whether a gate passed a frame, or None if that is not stored.
+    """
+
+    @property
+    def sink(self) -> Sink | None: ...
+    def record(self, camera: str) -> str: ...
+    def incarnation(self, camera: str) -> int: ...
+    def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> Any | None: ...
+    def keep(
+        self,
+        camera: str,
+        operator: str,
+        info: FrameInfo,
+        values: Sequence[Any],
+        made_by: Sequence[Provenance],
+    ) -> None: ...
+    def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None: ...
+    def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None: ...
+    def close(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Port:
+    """Describes where the requests of one stage of one camera enter a scheduler.
+
+    *group* is the maximum number of images per request. *terms* is set if they can be offloaded.
+    For *exact*, see :class:`~edgesdk.runtime.execution.request.Request`.
+    """
+
+    stream: int
+    group: int  # images per request
+    model: Any  # a ModelRef
+    options: tuple[tuple[str, Any], ...] = ()
+    terms: Terms | None = None
+    exact: bool = False

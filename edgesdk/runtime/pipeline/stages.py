@@ -1,0 +1,471 @@
+"""Describes the stages of one camera's pipeline, and the state of one frame in them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.capture.demand import Rate
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.frame_rate import COUNTERS
+from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
+from edgesdk.runtime.accounting.latency import LatencyHistogram
+from edgesdk.runtime.accounting.ledger import End
+from edgesdk.runtime.execution.request import ImageRegion, OperatorCall, Outcome, Times
+from edgesdk.runtime.pipeline.regions import RegionControl, RegionFrame
+from edgesdk.support.records import Provenance
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.pipeline.results import FrameResult, ResultStream
+    from edgesdk.runtime.pipeline.score_heads import Rescoring
+    from edgesdk.runtime.pipeline.services import FrameHistory
+    from edgesdk.sinks import Sink
+    from edgesdk.values import Detections
+
+_LOOK_NS = 500_000_000
+# A call shorter than this runs locally: offloading would take longer, and it easily fits between
+# other calls.
+_BRIEF_NS = 2_000_000
+_HANDING_ON_NS = 10_000_000
+
+
+def thread_of(planned: PlannedOperator) -> str:
+    """Names the thread of a custom operator. One that applications share has a thread of its own,
+    so that it does not wait for the other operators of any of them."""
+    return "+".join(sorted(planned.applications))
+
+
+class Stage:
+    """Runs one planned operator on one camera, and holds its state.
+
+    Attributes:
+        index: Its index in the plan.
+        inputs: The indices of its input stages.
+        thread: For a custom operator, the name of the thread that calls it.
+        is_running: Whether that thread is calling it now.
+        boxes: For an inference on *crops*, the stage that provides their boxes.
+        regions: Set for a detector that runs on regions.
+        twin: The stage of the same detector for applications with the opposite ``exact``, if any.
+    """
+
+    def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
+        self.planned = planned
+        self.index = planned.index
+        self.inputs = tuple(planned.inputs)
+        self.takes_frames = any(plan.operators[i].gives == "frames" for i in planned.inputs)
+        self.stateful = planned.role == "stateful"
+        self.own = planned.custom is not None
+        self.is_counter = planned.kind in COUNTERS
+        first = planned
+        while first.role == "inference" and plan.operators[first.inputs[0]].role == "inference":
+            first = plan.operators[first.inputs[0]]
+        self.on_backbone = first is not planned
+        self.boxes = first.inputs[-1] if first.inputs else -1
+        self.crops = first.role == "inference" and len(first.inputs) > 1
+        self.thread = f"{thread_of(planned)}/{planned.camera}"
+        self.is_running = False
+        runs_here = planned.role not in ("source", "inference")
+        self.step: Step | None = planned.start() if runs_here else None
+        wanted = ((name, planned.params.get(name)) for name in ("score", "iou"))
+        self.options = tuple((name, value) for name, value in wanted if value is not None)
+        has_regions = planned.role == "inference" and "regions" in planned.params
+        self.regions = RegionControl(planned) if has_regions else None
+        self.twin: Stage | None = None
+
+    def run(self, inputs: Sequence[Any], info: FrameInfo) -> Any:
+        assert self.step is not None
+        self.is_running = True
+        try:
+            return self.step.step(*inputs, info)
+        finally:
+            self.is_running = False
+
+    def asks(self, inputs: Sequence[Any], info: FrameInfo) -> Sequence[ImageRegion | OperatorCall]:
+        """Returns the items of this stage's request: the frame, one crop per detection, the
+        backbone's outputs for these, or a custom operator's call.
+        """
+        if self.own:
+            return [OperatorCall(tuple(inputs), info)]
+        if self.on_backbone:
+            return list(inputs[0]) if self.crops else [inputs[0]]
+        view: FrameView = inputs[0]
+        if not self.crops:
+            return [ImageRegion(view.source, view.colour, view.box)]
+        height, width = view.source.shape[:2]
+        pad = float(self.planned.params.get("pad", 0.0))
+        return [
+            ImageRegion(view.source, view.colour, _crop(box, pad, width, height))
+            for box in inputs[1].boxes.tolist()
+        ]
+
+    def stored_count(self, images: int) -> int:
+        """Returns how many values the history holds for a frame with this many *images*; a
+        detector with regions stores its merged detections and its regions."""
+        return images if self.regions is None else 2
+
+    def gathered(self, values: list[Any]) -> Any:
+        """Combines the per-image *values* into the stage's value."""
+        return values if self.crops else values[0]
+
+    @property
+    def where(self) -> str:
+        """Returns the operator's name and source location, for messages."""
+        return f"{self.planned.name} ({self.planned.location})"
+
+
+def _crop(
+    box: Sequence[float], pad: float, width: int, height: int
+) -> tuple[float, float, float, float]:
+    """Returns *box* with a margin, clipped to the frame, and at least one pixel large."""
+    x1, y1, x2, y2 = box
+    dx, dy = pad * (x2 - x1), pad * (y2 - y1)
+    left, top = min(max(x1 - dx, 0.0), width - 1.0), min(max(y1 - dy, 0.0), height - 1.0)
+    right, bottom = max(min(x2 + dx, width), left + 1.0), max(min(y2 + dy, height), top + 1.0)
+    return left, top, right, bottom
+
+
+@dataclass(frozen=True, slots=True)
+class RequestedOutputs:
+    """Lists the outputs that one application needs from a frame.
+
+    *outputs* maps output names to operator indices. *sinks* lists the sinks that its streams
+    declare, each with an output name and operator index. *operators* holds all of these indices.
+    """
+
+    app: str
+    verdict: Verdict
+    outputs: Mapping[str, int]
+    sinks: Sequence[tuple[Sink, str, int]]
+    operators: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveStages:
+    """Lists the outputs and stages for frames that passed one set of selectors.
+
+    *held_counters* are the counting stages from which a gate, rather than a sample, keeps them.
+    """
+
+    requested: tuple[RequestedOutputs, ...]
+    stages: tuple[Stage, ...]
+    held_counters: tuple[Stage, ...] = ()
+
+
+class StageGraph:
+    """Holds the part of *plan* for *camera*. Owned by the dispatcher, because selectors have state.
+
+    *sinks* are the plan's declared sinks, in order.
+    """
+
+    def __init__(
+        self, plan: ExecutionPlan, camera: str, *, sinks: Sequence[Sink] | None = None
+    ) -> None:
+        self.camera = camera
+        self.deadlines_ns = {
+            app: plan.applications[app].deadline_ns for app in plan.applications_on(camera)
+        }
+        self._plan = plan
+        self._sinks = [
+            (planned, sink)
+            for planned, sink in zip(plan.sinks, sinks or (), strict=sinks is not None)
+            if planned.camera == camera
+        ]
+        self.stages = {p.index: Stage(plan, p) for p in plan.operators if p.camera == camera}
+        self.inferences = [s for s in self.stages.values() if s.planned.role == "inference"]
+        detectors = {(s.planned.key, s.planned.exact): s for s in self.inferences}
+        for stage in self.inferences:
+            if stage.planned.kind == "detect":
+                stage.twin = detectors.get((stage.planned.key, not stage.planned.exact))
+        self.has_code = any(stage.own for stage in self.stages.values())
+        own = [s for s in self.stages.values() if s.own and s.takes_frames]
+        self.pixel_stages = [*(s for s in self.inferences if s.takes_frames), *own]
+        """The stages that hold a frame's pixels while they wait or run on another thread."""
+        self.source = next(
+            (s.index for s in self.stages.values() if s.planned.role == "source"), -1
+        )
+        self._selectors = [self.stages[i] for i in plan.selectors_of[camera]]
+        self._choices: dict[frozenset[int], ActiveStages] = {}
+        self.heads: dict[int, list[Stage]] = {}
+        """For each backbone whose outputs feed only other inferences, those inferences."""
+        named = (outputs for (_, on), outputs in plan.outputs.items() if on == camera)
+        wanted = {index for outputs in named for index in outputs.values()}
+        for stage in self.inferences:
+            after = [s for s in self.stages.values() if stage.index in s.inputs]
+            if after and all(s.on_backbone for s in after) and stage.index not in wanted:
+                self.heads[stage.index] = after
+        self.ladders = {i: plan.ladders[i] for i in self.stages if i in plan.ladders}
+
+    def shared(self, other: StageGraph) -> list[tuple[Stage, Stage]]:
+        """Returns the pairs of stages, here and in *other*, with the same operator and
+        start time.
+        """
+
+        def identity(stage: Stage) -> object:
+            return stage.planned.key, stage.planned.exact, stage.planned.owner
+
+        theirs = {identity(stage): stage for stage in other.stages.values()}
+        mine = ((stage, identity(stage)) for stage in self.stages.values())
+        return [(stage, theirs[key]) for stage, key in mine if key in theirs]
+
+    def rates(self) -> tuple[Rate, ...] | None:
+        """Returns the rates that select every frame which any stage or output needs, or None if
+        something reads the camera without sampling it first."""
+        first = [stage.planned for stage in self._selectors if not stage.planned.selectors]
+        unselected = self._choose(frozenset())
+        if unselected.stages or any(r.verdict != "skipped_sample" for r in unselected.requested):
+            return None
+        if any(planned.kind != "sample" for planned in first):
+            return None
+        return tuple(dict.fromkeys(Rate(**planned.params) for planned in first))
+
+    def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
+        """Returns the sinks that *app* declares on this camera, with their output names."""
+        return [
+            (sink, planned.output) for planned, sink in self._sinks if planned.application == app
+        ]
+
+    def look(
+        self, info: FrameInfo, view: FrameView, history: FrameHistory | None = None
+    ) -> tuple[ActiveStages, dict[int, Any]]:
+        """Runs the selectors on a frame, reusing the gate decisions stored in *history*.
+
+        Returns the stages that the frame needs, and the views computed so far, by index.
+        """
+        values: dict[int, Any] = {self.source: view}
+        passed: set[int] = set()
+        for stage in self._selectors:
+            if stage.planned.selectors <= passed:
+                known = history if stage.planned.kind == "gate" else None
+                passes = known and known.gate(self.camera, stage.planned.id, info)
+                if passes is None:
+                    inputs = [self._view(i, info, values) for i in stage.inputs]
+                    passes = stage.run(inputs, info)
+                    if known is not None:
+                        known.keep_gate(self.camera, stage.planned.id, info, passes)
+                if passes:
+                    passed.add(stage.planned.index)
+        key = frozenset(passed)
+        choice = self._choices.get(key)
+        if choice is None:
+            choice = self._choices[key] = self._choose(key)
+        return choice, values
+
+    def _view(self, index: int, info: FrameInfo, values: dict[int, Any]) -> Any:
+        if index not in values:
+            stage = self.stages[index]
+            inputs = [self._view(i, info, values) for i in stage.inputs]
+            values[index] = stage.run(inputs, info)
+        return values[index]
+
+    def _choose(self, passed: frozenset[int]) -> ActiveStages:
+        plan = self._plan
+        requested = []
+        for app in self.deadlines_ns:
+            outputs = plan.outputs_of(app, self.camera, passed)
+            sinks = [
+                (sink, planned.output, planned.operator)
+                for planned, sink in self._sinks
+                if planned.application == app and planned.selectors <= passed
+            ]
+            verdict = "passed" if sinks else plan.verdict(app, self.camera, passed)
+            operators = tuple(dict.fromkeys((*outputs.values(), *(index for *_, index in sinks))))
+            requested.append(RequestedOutputs(app, verdict, outputs, sinks, operators))
+        stages = tuple(self.stages[i] for i in plan.wanted(self.camera, passed))
+        counters = (stage for stage in self.stages.values() if stage.is_counter)
+        held = tuple(stage for stage in counters if self._is_held(stage.planned, passed))
+        return ActiveStages(tuple(requested), stages, held)
+
+    def _is_held(self, planned: PlannedOperator, passed: frozenset[int]) -> bool:
+        """Returns whether a selector of *planned*, other than a sample, has rejected the frame."""
+        for index in planned.selectors - passed:
+            selector = self.stages[index].planned
+            has_run = selector.selectors <= passed
+            if selector.kind != "sample" if has_run else self._is_held(selector, passed):
+                return True
+        return False
+
+
+class StageLatencies:
+    """Estimates the run time of custom operators, to give earlier stages earlier deadlines.
+
+    In a cluster, an executor may defer work until just before its deadline. If that were the
+    frame's deadline, all downstream operators would be late. Owned by the dispatcher. It costs
+    nothing if there are no custom operators.
+    """
+
+    def __init__(self) -> None:
+        self._look_ns = 0
+        self._seen: dict[int, tuple[int, int]] = {}  # call count and total time
+        self._took: dict[int, int] = {}
+        self._tails: dict[int, int] = {}
+
+    def is_brief(self, index: int) -> bool:
+        """Returns whether operator *index* is too fast to be worth offloading."""
+        return self._took.get(index, _BRIEF_NS) < _BRIEF_NS
+
+    def after(self, index: int) -> int:
+        """Returns the nanoseconds that the operators after stage *index* take."""
+        return self._tails.get(index, 0)
+
+    def until(self, index: int, deadline_ns: int, now_ns: int) -> int:
+        """Returns when stage *index* must finish for its frame to meet *deadline_ns*, or
+        *deadline_ns* itself if that time has already passed.
+        """
+        sooner = deadline_ns - self.after(index)
+        return sooner if sooner > now_ns else deadline_ns
+
+    def look(self, graph: StageGraph, clocks: Mapping[int, StageClock], now_ns: int) -> None:
+        """Updates the estimates from recent run times, at most twice per second."""
+        if now_ns < self._look_ns:
+            return
+        self._look_ns = now_ns + _LOOK_NS
+        own = [stage.index for stage in graph.stages.values() if stage.own]
+        for index in own:
+            took = clocks[index].latency
+            calls, total_ns = self._seen.get(index, (0, 0))
+            self._seen[index] = took.count, took.total_ns
+            if took.count > calls:
+                mean = (took.total_ns - total_ns) // (took.count - calls)
+                self._took[index] = (self._took.get(index, mean) + mean) // 2
+        after: dict[int, set[int]] = {}
+        for index in own:
+            for before in _before(graph, index):
+                after.setdefault(before, set()).add(index)
+        # The operators share one thread, so a call may have to wait for the longest of them.
+        longest = max((self._took.get(index, 0) for index in own), default=0)
+        wait = longest + longest // 16 + _HANDING_ON_NS
+        self._tails = {
+            index: wait + sum(self._took.get(later, 0) for later in found)
+            for index, found in after.items()
+        }
+
+
+def _before(graph: StageGraph, index: int) -> set[int]:
+    """Returns the stages on whose values stage *index* depends."""
+    found: set[int] = set()
+    waiting = list(graph.stages[index].inputs)
+    while waiting:
+        at = waiting.pop()
+        if at not in found:
+            found.add(at)
+            waiting += graph.stages[at].inputs
+    return found
+
+
+class Mark(Enum):
+    """A placeholder for a stage value that is not available."""
+
+    RUNNING = "running"
+    GONE = "gone"  # pixels that were released to the ring
+
+
+@dataclass(frozen=True, slots=True)
+class Missing:
+    """Marks a stage that has no value for this frame, with the outcome for results that need it."""
+
+    end: End
+
+
+@dataclass(eq=False, slots=True)
+class PendingResult:
+    """Holds the outputs that one application awaits from one frame, and its deadline."""
+
+    stream: ResultStream
+    requested: RequestedOutputs
+    deadline_ns: int
+
+
+@dataclass(eq=False, slots=True)
+class FrameTask:
+    """Holds a frame in flight, with its stage values and pending results. Owned by the dispatcher.
+
+    Attributes:
+        key: Increases from frame to frame.
+        stages: The stages to run, in topological order.
+        values: By stage index; stages that have not started are absent.
+        made: The stages to list in the provenance.
+        known: The provenance of values that were read from the history.
+        rungs: The rung used for each stage that has a ladder.
+        rescored: The score head applied to each stage.
+        regions: The regions that each detector processed.
+        follows: The stages that take their twin's value.
+    """
+
+    key: int
+    info: FrameInfo
+    view: FrameView | None
+    started_ns: int
+    stages: Sequence[Stage]
+    values: dict[int, Any]
+    wanted: list[PendingResult]
+    deadline_ns: int
+    ended: list[FrameResult] = field(default_factory=list)
+    times: list[Times] = field(default_factory=list)
+    made: list[int] = field(default_factory=list)
+    crops: dict[int, CropResults] = field(default_factory=dict)
+    known: dict[int, list[Provenance]] = field(default_factory=dict)
+    rungs: dict[int, PlannedRung] = field(default_factory=dict)
+    rescored: dict[int, Rescoring] = field(default_factory=dict)
+    regions: dict[int, Detections] = field(default_factory=dict)
+    follows: dict[int, Stage] = field(default_factory=dict)
+
+    def rungs_of(self, app: str) -> list[PlannedRung]:
+        """Returns the rungs used for those inferences of *app* that have a ladder."""
+        return [
+            self.rungs[stage.index]
+            for stage in self.stages
+            if stage.index in self.rungs and app in stage.planned.applications
+        ]
+
+    def regions_of(self, app: str) -> list[Detections]:
+        """Returns the regions of each detector of *app* that has regions."""
+        return [
+            self.regions[index]
+            for stage in (self.stages if self.regions else ())
+            if app in stage.planned.applications
+            and (index := self.follows.get(stage.index, stage).index) in self.regions
+        ]
+
+    def settled(self, index: int) -> bool:
+        """Returns whether stage *index* has finished, with or without a value."""
+        return index in self.values and self.values[index] is not Mark.RUNNING
+
+    def needs_pixels_later(self) -> bool:
+        """Returns whether a stage that reads the frame still waits for another of its inputs."""
+        return any(s.takes_frames and not all(map(self.settled, s.inputs)) for s in self.stages)
+
+    def running(self) -> bool:
+        """Returns whether any stage of this frame is still running or queued."""
+        return any(value is Mark.RUNNING for value in self.values.values())
+
+
+@dataclass(eq=False, slots=True)
+class CropResults:
+    """Collects the groups of crops of one stage until all have completed.
+
+    *here* counts the groups that ran locally, and *elsewhere* holds the other outcomes. *frame* is
+    set if the crops are a detector's regions.
+    """
+
+    values: list[Any]
+    left: int
+    here: int = 0
+    elsewhere: list[Outcome] = field(default_factory=list)
+    frame: RegionFrame | None = None
+
+
+def worst(missing: Sequence[Missing]) -> End:
+    """Combines several outcomes into one; a failure takes precedence over a drop."""
+    failed = [m.end for m in missing if m.end.state == "failed"]
+    return (failed or [m.end for m in missing])[0]
+
+
+@dataclass(eq=False, slots=True)
+class StageClock:
+    """Measures how long a stage takes; one for each planned operator and camera."""
+
+    kind: str
+    id: str
+    latency: LatencyHistogram = field(default_factory=LatencyHistogram)

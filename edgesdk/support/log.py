@@ -1,0 +1,85 @@
+"""Sets up the CLI's logging: one line per event on standard error, with credentials redacted.
+
+Only the commands call :func:`log_to_stderr`. Used as a library, edgesdk configures no logging.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from dataclasses import dataclass
+
+from edgesdk.support.redaction import redact
+
+
+class RedactingFormatter(logging.Formatter):
+    """Redacts every log record, from edgesdk or from a library."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return redact(super().format(record))
+
+
+def log_to_stderr(*, verbose: bool) -> None:
+    """Logs warnings, and progress if *verbose*. A second call replaces the earlier set-up."""
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(RedactingFormatter("%(levelname).1s %(name)s: %(message)s"))
+    handler.set_name("edgesdk")
+    root = logging.getLogger()
+    for before in [h for h in root.handlers if h.get_name() == "edgesdk"]:
+        root.removeHandler(before)
+    root.addHandler(handler)
+    logging.getLogger("edgesdk").setLevel(logging.INFO if verbose else logging.WARNING)
+
+
+def log_for_owners() -> None:
+    """Switches to a log for NVR owners: nodes joining and leaving, and failures, with timestamps
+    and without module names.
+    """
+    logging.getLogger("edgesdk").setLevel(logging.WARNING)
+    cluster = ("edgesdk.cluster.member", "edgesdk.cluster.models.sync")
+    for name in ("edgesdk.integrations", "edgesdk.node.web.remote", *cluster):
+        logging.getLogger(name).setLevel(logging.INFO)
+    # The model chosen for a requirement matters only to the application's author.
+    logging.getLogger("edgesdk.models.registry").setLevel(logging.ERROR)
+    for handler in logging.getLogger().handlers:
+        if handler.get_name() == "edgesdk":
+            handler.setFormatter(RedactingFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
+
+
+_AT_ONCE = 3
+_EVERY_NS = 30_000_000_000
+_MOST = 256
+
+
+@dataclass(slots=True)
+class _Heard:
+    count: int = 0
+    told_ns: int = 0
+    untold: int = 0
+
+
+class ThrottledLogger:
+    """Logs warnings with a traceback, rate-limited per message. Thread-safe.
+
+    The first three are logged, then one every 30 s with the number of suppressed ones.
+    """
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._lock = threading.Lock()
+        self._heard: dict[str, _Heard] = {}
+
+    def warn(self, what: str, error: BaseException, now_ns: int) -> None:
+        """Logs the message *what* with *error*, at *now_ns* (CLOCK_MONOTONIC)."""
+        with self._lock:
+            if len(self._heard) >= _MOST and what not in self._heard:
+                del self._heard[next(iter(self._heard))]
+            heard = self._heard.setdefault(what, _Heard())
+            heard.count += 1
+            if heard.count > _AT_ONCE and now_ns - heard.told_ns < _EVERY_NS:
+                heard.untold += 1
+                return
+            untold, heard.untold, heard.told_ns = heard.untold, 0, now_ns
+        more = f" (repeated {untold} times since the last report)" if untold else ""
+        self._log.warning("%s%s", what, more, exc_info=error)

@@ -1,0 +1,448 @@
+"""Defines a running node's status: a snapshot of its counters, and live previews on demand.
+
+The runtime fills these types and implements :class:`NodeView`. The web UI and the live table read
+them. This module depends on neither side.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal, Protocol
+
+import msgspec
+
+from edgesdk.support.records import (
+    ApplicationSummary,
+    CameraState,
+    EmulatedTimes,
+    Placed,
+    SinkStats,
+)
+
+if TYPE_CHECKING:  # commands that only print a table start without NumPy
+    import numpy as np
+    from numpy.typing import NDArray
+
+    from edgesdk.values import Detections
+
+LATENCY_BOUNDS = (
+    *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),
+    *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
+)
+"""Histogram bucket bounds in seconds, for frame and operator latencies."""
+
+
+class HistogramView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds a snapshot of a histogram.
+
+    *counts* has one non-cumulative entry per upper bound in *bounds*, and a last entry for values
+    above all bounds. *sum* is in the unit of *bounds*.
+    """
+
+    bounds: Sequence[float]
+    counts: Sequence[int]
+    sum: float
+
+
+class CameraView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds a camera's status. *uri* has no credentials; *reason* explains why it is
+    not streaming. *title* is its display name, or empty.
+    """
+
+    state: CameraState
+    uri: str
+    title: str = ""
+    reason: str | None = None
+    frames: int = 0
+    fps: float = 0.0
+    incarnations: int = 0
+    restarts: int = 0
+    width: int = 0
+    height: int = 0
+    codec: str | None = None
+    damaged: int = 0
+    dropped_full: int = 0
+    unrecorded: int = 0
+    decode_errors: int = 0
+    """Deprecated: equal to *damaged*."""
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "decode_errors", self.damaged)
+
+
+class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds an inference device's status. *lost* explains why it is out of service, or is empty."""
+
+    lost: str = ""
+    executed: int = 0
+
+
+class OperatorView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds a planned operator's status; *seconds* describes its run times."""
+
+    kind: str
+    id: str
+    seconds: HistogramView
+
+
+class PoolDevice(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the status of one accelerator or CPU of a node.
+
+    Attributes:
+        hardware: The device's description.
+        inference_ms: The duration of one inference, by the models that it runs.
+        unused: Why it does not run a model, and the remedy, by model.
+        in_use: Whether it serves the pool's requests. Set by the node that serves the clients.
+        problem: Why it does not serve them, or not all of their models, and the remedy.
+    """
+
+    name: str
+    hardware: str = ""
+    inference_ms: Mapping[str, float] = {}
+    unused: Mapping[str, str] = {}
+    in_use: bool = False
+    problem: str = ""
+
+
+class BoxView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the self-reported status of a node in a detector pool.
+
+    Attributes:
+        devices: The names of its accelerators and CPUs.
+        emulated: Whether the devices only emulate an accelerator's timing.
+        load: The devices' utilisation over the last few seconds, from 0 to 1.
+        detections: The number of images processed.
+        per_second: The throughput over the last ten seconds.
+        possible: The capacity in images per second, by model.
+        loading: The models that are being loaded.
+        away: Why the node does not respond; empty if it does.
+        device_status: Every device, in use or not. Empty for a node of release 9540f5f.
+    """
+
+    name: str
+    devices: tuple[str, ...] = ()
+    emulated: bool = False
+    load: float = 0.0
+    detections: int = 0
+    per_second: float = 0.0
+    possible: Mapping[str, float] = {}
+    loading: tuple[str, ...] = ()
+    away: str = ""
+    device_status: tuple[PoolDevice, ...] = ()
+
+
+class ClientView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the status of a client of the detector pool, such as one Frigate detector.
+
+    Each request is counted in either *answered* or *nothing* (empty responses by reason, see
+    :class:`PoolView`). *elsewhere* counts the responses that a peer computed. *per_second* is the
+    response rate over the last ten seconds.
+    """
+
+    name: str
+    model: str = ""
+    answered: int = 0
+    elsewhere: int = 0
+    nothing: Mapping[str, int] = {}
+    per_second: float = 0.0
+
+
+class PoolView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the status of a detector pool and its clients.
+
+    Attributes:
+        boxes: The pool's nodes, this node first.
+        model: The most requested model at present.
+        per_second: The response rate over the last ten seconds.
+        possible: The capacity in responses per second.
+        in_time: The fraction of the last minute's requests that got a result; None without
+            requests.
+        lost_per_second: The rate of empty responses over the last ten seconds.
+        nothing: Empty responses since the start, by reason: ``busy`` (no node had capacity),
+            ``loading`` (the model is not ready), ``failed`` (see the log), ``no model`` (none was
+            sent yet), ``malformed`` (the request is invalid).
+        one_more: The images per second that another node would add, by the device types in the
+            pool; empty while capacity is sufficient.
+        blind: Why detection is unavailable; empty while it works.
+        unheard: Why the status cannot be published to Home Assistant; empty if it is published or
+            not configured.
+        missing: The models of Frigate's detectors that have not returned after an outage. *blind*
+            then asks for a restart of Frigate.
+    """
+
+    boxes: tuple[BoxView, ...] = ()
+    clients: tuple[ClientView, ...] = ()
+    model: str = ""
+    per_second: float = 0.0
+    possible: float = 0.0
+    in_time: float | None = None
+    lost_per_second: float = 0.0
+    nothing: Mapping[str, int] = {}
+    one_more: Mapping[str, float] = {}
+    blind: str = ""
+    unheard: str = ""
+    missing: tuple[str, ...] = ()
+
+
+class PeerView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds what became of the frame groups that a node offered to one peer, since it started.
+
+    Attributes:
+        sent: The groups that the peer accepted and was sent.
+        refusals: The offers that it did not accept, by reason.
+        failures: The accepted groups that came back without results, by reason.
+        passed_over: Why the last group was not offered to it, if it was not.
+    """
+
+    node: str
+    sent: int = 0
+    refusals: Mapping[str, int] = {}
+    failures: Mapping[str, int] = {}
+    passed_over: str = ""
+
+
+class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the state of a node's cluster certificate, identity and offloading.
+
+    Attributes:
+        expires: When the certificate expires, as Unix time; 0 if its bundle is damaged.
+        valid: False while it is expired, revoked or not yet valid, which stops cluster traffic.
+        duplicate: Whether two machines use the identity of this node or of a peer.
+        warnings: What needs an administrator, each with its remedy.
+        peers: The connected peers.
+        link_bps: The rate of the node's link to them in bits per second; 0 outside a cluster.
+    """
+
+    expires: float = 0.0
+    valid: bool = False
+    duplicate: bool = False
+    warnings: tuple[str, ...] = ()
+    peers: tuple[PeerView, ...] = ()
+    link_bps: float = 0.0
+
+
+class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes the response of ``/pool``: the detector pool as known to *node*, or None if there
+    is none. *fallbacks* is as in :class:`NodeSnapshot`.
+    """
+
+    schema: Literal[1] = 1
+    node: str
+    pool: PoolView | None = None
+    membership: MembershipView | None = None
+    fallbacks: tuple[str, ...] = ()
+
+
+ApplicationState = Literal["running", "slow", "failing", "stalled", "restarting", "quarantined"]
+"""From best to worst."""
+
+
+class ApplicationHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the state of an application's own code on one node.
+
+    Attributes:
+        state: ``running``; ``slow`` (an operator cannot keep up, so frames are dropped);
+            ``failing`` (an operator keeps raising exceptions); ``stalled`` (an operator does not
+            return); ``restarting`` (its worker failed); ``quarantined`` (its worker kept failing).
+        restarts: How often its worker has been replaced after a failure.
+        operator: The operator behind *error*, with its source location; empty if there is none.
+        error: The current problem, or else the worker's last failure; empty if there was none.
+        pid: The id of its worker process; 0 without one.
+    """
+
+    state: ApplicationState = "running"
+    isolation: Literal["process", "thread"] = "thread"
+    restarts: int = 0
+    operator: str = ""
+    error: str = ""
+    pid: int = 0
+
+    @property
+    def is_faulty(self) -> bool:
+        """Returns whether its code is at fault, so that more capacity would not help."""
+        return self.state not in ("running", "slow")
+
+    def __str__(self) -> str:
+        return ": ".join(filter(None, (self.state, self.operator, self.error)))
+
+
+class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds a node's status at one moment.
+
+    Attributes:
+        ready: True once every session is warmed up.
+        not_ready: What the node is still waiting for.
+        latency: Seconds from capture to result, by ``(application, camera)``.
+        queues: The number of waiting entries, by queue name.
+        inferences: The number of frames and crops processed, by model card name.
+        placed: Request counts by where they ran.
+        pool: The detector pool's status, if this node serves one.
+        health: The state of each application's own code, by application.
+        membership: The state of the node's certificate, if it is in a cluster.
+        fallbacks: A warning, with its remedy, for each fallback model in use.
+    """
+
+    name: str
+    version: str
+    seconds: float
+    ready: bool
+    not_ready: tuple[str, ...] = ()
+    cameras: Mapping[str, CameraView] = {}
+    applications: Mapping[str, ApplicationSummary] = {}
+    latency: Mapping[tuple[str, str], HistogramView] = {}
+    operators: Sequence[OperatorView] = ()
+    queues: Mapping[str, int] = {}
+    inferences: Mapping[str, int] = {}
+    devices: Mapping[str, DeviceView] = {}
+    placed: Placed = Placed()
+    sinks: Mapping[str, SinkStats] = {}
+    emulated: EmulatedTimes | None = None
+    pool: PoolView | None = None
+    health: Mapping[str, ApplicationHealth] = {}
+    membership: MembershipView | None = None
+    fallbacks: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class PreviewShape:
+    """Describes a line or zone of an application: *points* are (x, y) in [0, 1] of the frame.
+
+    *outputs* lists the outputs that use it, as ``"application.output"``. It is empty for a gate's
+    zone.
+    """
+
+    is_line: bool
+    points: Sequence[Sequence[float]]
+    outputs: Sequence[str] = ()
+
+
+@dataclass(frozen=True, eq=False)
+class PreviewFrame:
+    """Holds a frame and the most recent results.
+
+    Attributes:
+        pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``. Do not write to it, and drop it soon:
+            it may hold a ring slot.
+        detections: By ``"application.output"``.
+        measurements: ``to_json()`` of the other outputs, with the same keys.
+        shapes: The applications' lines and zones.
+        regions: The regions that detectors processed, labelled by kind.
+    """
+
+    incarnation: int
+    sequence: int
+    capture_utc_ns: int
+    pixels: NDArray[np.uint8]
+    detections: Mapping[str, Detections] = field(default_factory=dict)
+    measurements: Mapping[str, Any] = field(default_factory=dict)
+    shapes: Sequence[PreviewShape] = ()
+    regions: Sequence[Detections] = ()
+
+
+class Preview(Protocol):
+    """A live preview of one camera. The runtime retains the newest result until
+    :meth:`close`.
+    """
+
+    def latest(self) -> PreviewFrame | None:
+        """Returns the newest frame with the newest results, or None before the first frame.
+
+        Never blocks, and returns the same object until there is an update.
+        """
+
+    def close(self) -> None:
+        """Ends the preview; idempotent."""
+
+
+class PastView(Protocol):
+    """Defines the history interface of the web UI. Thread-safe; calls may take seconds.
+
+    Times are UTC in nanoseconds, and return values are JSON-compatible. A UsageError's message is
+    suitable for the user.
+    """
+
+    @property
+    def has_history(self) -> bool:
+        """Returns whether this node stores results itself; its peers may do so anyway."""
+        ...
+
+    def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
+        """Runs a read-only *operation* of :mod:`edgesdk.history.operations` on *node*, by default
+        this one. Raises EdgeError."""
+        ...
+
+    def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
+        """Returns each camera's recorded periods, and its detection counts per time step."""
+        ...
+
+    def picture(self, camera: str, utc_ns: int) -> bytes | None:
+        """Returns the frame nearest to *utc_ns* as a JPEG, or None if there is no recording."""
+        ...
+
+    def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
+        """Returns each operator's output for the frame nearest to *utc_ns*."""
+        ...
+
+    def judge(self, said: bytes) -> None:
+        """Stores a user's annotation of a detection, given as JSON."""
+        ...
+
+    def export(self) -> bytes:
+        """Returns all annotations and their images as a ZIP archive in COCO format."""
+        ...
+
+    def query(self, sql: str) -> Mapping[str, Any]:
+        """Runs one SELECT over stored results and returns ``columns`` and ``rows``."""
+        ...
+
+
+class ClusterView(Protocol):
+    """Defines the cluster interface of the web UI. Thread-safe; calls may take seconds.
+
+    Return values are JSON-compatible. An EdgeError's message is suitable for the user.
+    """
+
+    def activity(self) -> Any:
+        """Returns the last hour of this node and its peers, and the nodes that did not answer."""
+
+    def diagnosis(self, node: str, camera: str, *, start: bool) -> Any:
+        """Returns the state of a camera's connection test; *start* begins a new one."""
+
+
+class NodeView(Protocol):
+    """Defines the node interface of the web UI. Every method may be called from any thread."""
+
+    def snapshot(self) -> NodeSnapshot:
+        """Returns the current counters, in well under a millisecond and without slow waits."""
+
+    def preview(self, camera: str) -> Preview:
+        """Opens a live preview of *camera*. Raises KeyError for an unknown camera."""
+
+
+_WINDOW_S = 3.0
+
+
+class FrameRates:
+    """Computes recent input and output frame rates from snapshots."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, dict[object, int]]] = deque()
+
+    def update(self, now: NodeSnapshot) -> None:
+        counts: dict[object, int] = {name: view.frames for name, view in now.cameras.items()}
+        for app, summary in now.applications.items():
+            for camera, found in summary.cameras.items():
+                counts[app, camera] = found.frames.ok + found.frames.late
+        self._seen.append((now.seconds, counts))
+        while len(self._seen) > 2 and now.seconds - self._seen[0][0] > _WINDOW_S:
+            self._seen.popleft()
+
+    def of(self, key: object) -> float:
+        """Returns the frame rate of a camera (its name) or of an (application, camera)."""
+        if len(self._seen) < 2:
+            return 0.0
+        (start, before), (end, after) = self._seen[0], self._seen[-1]
+        gained = after.get(key, 0) - before.get(key, 0)
+        return gained / (end - start) if end > start else 0.0

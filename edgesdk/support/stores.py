@@ -1,0 +1,89 @@
+"""Checks and records the format versions of stored data; docs/upgrade.md lists them.
+
+A store without a mark is version 1. Check before opening a store for writing: a newer one must
+stay as it is, so that the release that wrote it can still use it. Each check raises *error*, the
+exception class that its caller documents.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.files import write_atomically
+
+FOLDER_MARK = ".format-version"
+"""The file that holds the version of a folder's files, as a decimal number.
+
+The files themselves have no field for it, and release 9540f5f takes an unknown one for damage."""
+
+_SQLITE_MAGIC = b"SQLite format 3\0"
+_USER_VERSION = slice(60, 64)  # https://www.sqlite.org/fileformat.html#the_database_header
+_MAX_DOCUMENT_BYTES = 16 << 20
+
+
+class _Marked(msgspec.Struct):
+    schema: int = 1
+
+
+def check_version(
+    path: Path, found: int, supported: int, error: type[EdgeError] = UsageError
+) -> None:
+    """Raises *error* if the store at *path*, of version *found*, is newer than *supported*."""
+    if found > supported:
+        raise error(
+            f"{path} has format version {found}, but this edgesdk reads up to version {supported}. "
+            "It was left unchanged: upgrade edgesdk, or move it away to start without it"
+        )
+
+
+def check_document(file: Path, supported: int, error: type[EdgeError] = UsageError) -> None:
+    """Checks the ``schema`` field of a JSON file; the reader reports a missing or damaged one."""
+    with suppress(OSError, ValueError, RecursionError, msgspec.DecodeError), file.open("rb") as f:
+        found = msgspec.json.decode(f.read(_MAX_DOCUMENT_BYTES), type=_Marked)
+        check_version(file, found.schema, supported, error)
+
+
+def check_database(file: Path, supported: int, error: type[EdgeError] = UsageError) -> None:
+    """Checks ``PRAGMA user_version`` of an SQLite file; its reader reports other faults.
+
+    This process must have no connection to *file*: closing the file here would drop its locks.
+    """
+    with suppress(OSError, sqlite3.Error):
+        # An ordinary connection would create files, or checkpoint the write-ahead log.
+        with file.open("rb") as stream:
+            header = stream.read(_USER_VERSION.stop)
+        if header.startswith(_SQLITE_MAGIC):
+            check_version(file, int.from_bytes(header[_USER_VERSION], "big"), supported, error)
+        if file.with_name(f"{file.name}-wal").exists():  # a killed writer: the header may be stale
+            uri = f"{file.absolute().as_uri()}?mode=ro"
+            with closing(sqlite3.connect(uri, uri=True, timeout=1.0)) as database:
+                found = database.execute("PRAGMA user_version").fetchone()[0]
+            check_version(file, found, supported, error)
+
+
+def check_folder(folder: Path, supported: int, error: type[EdgeError] = UsageError) -> None:
+    """Checks the :data:`FOLDER_MARK` of *folder*; a mark that is not a number is refused too."""
+    mark = folder / FOLDER_MARK
+    try:
+        with mark.open("rb") as stream:
+            text = stream.read(20).strip() or b"1"  # empty after a power cut
+    except OSError:
+        return
+    if not text.isdigit():
+        raise error(
+            f"{mark} contains {text.decode(errors='replace')!r}, not a format version. The folder "
+            "was left unchanged: restore the file, or remove it if this edgesdk wrote the folder"
+        )
+    check_version(folder, int(text), supported, error)
+
+
+def mark_folder(folder: Path, version: int, error: type[EdgeError] = UsageError) -> None:
+    """Checks *folder* before a write, and marks it if it is unmarked. Also raises OSError."""
+    check_folder(folder, version, error)
+    if not (folder / FOLDER_MARK).exists():
+        write_atomically(folder / FOLDER_MARK, f"{version}\n".encode())

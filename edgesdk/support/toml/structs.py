@@ -1,0 +1,380 @@
+"""Converts TOML or JSON text to a msgspec struct and reports all errors at once.
+
+Each error gives the file, line, field, value and expected form. The expected form is the
+``description`` in the field's ``msgspec.Meta``, or msgspec's own message if there is none. Tables
+become structs or dicts, and arrays of tables become tuples of structs. msgspec converts all other
+types. The parsers do not report positions, so :mod:`edgesdk.support.toml.places` finds the line
+numbers.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+
+import msgspec
+
+from edgesdk.errors import ConfigError
+from edgesdk.support.redaction import redact, redact_url
+from edgesdk.support.toml import TOMLDecodeError, loads
+from edgesdk.support.toml.places import DuplicateKey, KeyPath, deep_key_at, is_deep, line_of, locate
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+_SYNTAX_PLACE = re.compile(r"\s*\(at line (\d+), column \d+\)$")
+_INNER_PLACE = re.compile(r" - at `(?:key in )?\$(?P<path>[^`]*)`$")
+_INDEX = re.compile(r"\[(\d+)\]")
+_SURROGATE = re.compile(r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
+_LONG_NUMBER = re.compile(r"[0-9_]{4000}")
+_SHOWN_CHARACTERS = 80
+_TOO_DEEP = "nested too deeply: expected tables of keys"
+_MOST_MISTAKES = 100  # a file could produce millions
+
+
+class Mistakes:
+    """Collects a bounded number of errors in *file*, ordered by its *lines*."""
+
+    def __init__(self, file: str, lines: dict[KeyPath, int]) -> None:
+        self._file = file
+        self._lines = lines
+        self._found: list[tuple[int, str]] = []
+
+    def add(self, path: KeyPath, what: str) -> None:
+        line = line_of(self._lines, path)
+        where = f"{self._file}:{line}" if self._lines else self._file
+        self._found.append((line, f"{where}: {what}"))
+        if len(self._found) >= _MOST_MISTAKES:
+            self.raise_any()
+
+    def add_value(self, path: KeyPath, value: object, expected: str) -> None:
+        self.add(path, f"{dotted(path)} = {shown(value)}: expected {expected}")
+
+    def raise_any(self) -> None:
+        """Raises ConfigError with one line per error, if there are any."""
+        if not self._found:
+            return
+        self._found.sort(key=lambda item: item[0])
+        lines = [text for _, text in self._found]
+        if len(lines) >= _MOST_MISTAKES:
+            lines.append(f"{self._file}: there may be more errors than these {len(lines)}")
+        raise ConfigError("\n".join(lines))
+
+
+def read_struct(
+    text: str,
+    kind: type[T],
+    *,
+    file: str,
+    dec_hook: Callable[[type[Any], Any], Any] | None = None,
+    check: Callable[[T, Mistakes], None] | None = None,
+    look: Callable[[dict[str, Any], Mistakes], None] | None = None,
+    form: Literal["toml", "json"] = "toml",
+) -> T:
+    """Converts *text* to an instance of *kind*. *file* is the name used in messages.
+
+    *look* adds errors found in the raw document, whether or not its fields are valid. *dec_hook*
+    converts types unknown to msgspec; the message of a ValueError that it raises describes the
+    expected form. *check* adds cross-field errors and is called only if all fields are valid.
+    Raises ConfigError.
+    """
+    document, lines = _parsed(text, file, form)
+    mistakes = Mistakes(file, lines)
+    if look is not None:
+        look(document, mistakes)
+    built = _Builder(mistakes, dec_hook).build(document, kind, ())
+    mistakes.raise_any()
+    assert isinstance(built, kind)
+    if check is not None:
+        check(built, mistakes)
+        mistakes.raise_any()
+    return built
+
+
+def read_document(text: str, *, file: str) -> dict[str, Any]:
+    """Parses TOML *text*. *file* is the name used in messages. Raises ConfigError."""
+    return _parsed(text, file, "toml")[0]
+
+
+def _parsed(
+    text: str, file: str, form: Literal["toml", "json"]
+) -> tuple[dict[str, Any], dict[KeyPath, int]]:
+    try:
+        if form == "toml":
+            if (deep := deep_key_at(text)) is not None:
+                raise ConfigError(f"{file}:{_line_at(text, deep)}: {_TOO_DEEP}")
+            document = loads(text)
+            if is_deep(document):
+                raise ConfigError(f"{file}:1: {_TOO_DEEP}")
+            return document, locate(text)
+        document = json.loads(text)
+        if is_deep(document):
+            raise ConfigError(f"{file}: {_TOO_DEEP}")
+        if not isinstance(document, dict):
+            raise ConfigError(f"{file}:1: expected a JSON object")
+        if _SURROGATE.search(text):
+            _refuse_half_characters(document, file)
+        return document, locate(text, "json")
+    except TOMLDecodeError as error:
+        raise ConfigError(_syntax_mistake(file, str(error), text)) from None
+    except json.JSONDecodeError as error:
+        raise ConfigError(f"{file}:{error.lineno}: not JSON: {error.msg.lower()}") from None
+    except DuplicateKey as error:
+        raise ConfigError(
+            f"{file}:{error.line}: {dotted(error.path)} is defined twice: expected each key once"
+        ) from None
+    except ValueError as error:  # Python's limit on the digits of an integer
+        if (found := _LONG_NUMBER.search(text)) is None:
+            raise
+        line = _line_at(text, found.start())
+        raise ConfigError(
+            f"{file}:{line}: a number has too many digits: expected at most 4300"
+        ) from error
+    except RecursionError:
+        raise ConfigError(f"{file}:1: {_TOO_DEEP}") from None
+
+
+def _line_at(text: str, at: int) -> int:
+    return text.count("\n", 0, at) + 1
+
+
+def _refuse_half_characters(document: object, file: str) -> None:
+    """Rejects unpaired surrogates, which JSON can escape but which cannot be printed."""
+    try:
+        json.dumps(document, ensure_ascii=False).encode()
+    except UnicodeEncodeError as error:
+        half = error.object[error.start]
+        raise ConfigError(
+            f"{file}: {json.dumps(half)} is an unpaired surrogate: expected both halves of the pair"
+        ) from None
+
+
+def dotted(path: KeyPath) -> str:
+    """Formats a path as TOML would write it: ``cameras.door.uri``, ``apps.people.cameras[0]``."""
+    text = ""
+    for part in path:
+        if isinstance(part, int):
+            text += f"[{part}]"
+        else:
+            part = part if len(part) <= _SHOWN_CHARACTERS else part[: _SHOWN_CHARACTERS - 1] + "…"
+            bare = part if re.fullmatch(r"[A-Za-z0-9_-]+", part) else _quoted(part)
+            text += f".{bare}" if text else bare
+    return text
+
+
+def shown(value: object) -> str:
+    """Formats a value in TOML syntax, with credentials redacted and long values truncated."""
+    if isinstance(value, dict):
+        text = "a table"
+    else:
+        is_url = isinstance(value, str) and "://" in value
+        text = redact(_quoted(redact_url(str(value)) if is_url else value))
+    return text if len(text) <= _SHOWN_CHARACTERS else text[: _SHOWN_CHARACTERS - 1] + "…"
+
+
+def _quoted(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def nearest(word: str, known: Iterable[str]) -> str:
+    """Returns a suggestion such as ``did you mean "queue"?``, or the list of valid words."""
+    words = list(known)
+    close = difflib.get_close_matches(word.lower(), words, n=1, cutoff=0.6)
+    if close:
+        return f"did you mean {json.dumps(close[0])}?"
+    return f"expected one of {', '.join(words)}" if words else "expected none"
+
+
+def _syntax_mistake(file: str, message: str, text: str) -> str:
+    place = _SYNTAX_PLACE.search(message)
+    if place is None:  # "(at end of document)"
+        what = message.replace("(at end of document)", "at the end of the document")
+        return f"{file}:{text.count(chr(10)) + 1}: not TOML: {what[:1].lower()}{what[1:]}"
+    line = int(place[1])
+    what = message[: place.start()]
+    lines = text.splitlines()
+    source = redact(lines[line - 1].strip())[:_SHOWN_CHARACTERS] if line <= len(lines) else ""
+    if what.startswith("Cannot declare"):
+        return f"{file}:{line}: {source} is defined twice: expected each table once"
+    return f"{file}:{line}: not TOML: {what[:1].lower()}{what[1:]}, in: {source}"
+
+
+class _Builder:
+    def __init__(
+        self, mistakes: Mistakes, dec_hook: Callable[[type[Any], Any], Any] | None
+    ) -> None:
+        self._mistakes = mistakes
+        self._dec_hook = dec_hook
+
+    def build(self, value: object, kind: Any, path: KeyPath) -> Any:
+        kind = _table_kind(kind)
+        tagged = _tagged(kind)
+        if tagged and isinstance(value, dict):
+            return self._one_of(value, tagged, path)
+        if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+            return self._struct(value, kind, path)
+        if get_origin(kind) is dict and _has_places(get_args(kind)[1]):
+            return self._tables(value, kind, path)
+        if get_origin(_bare(kind)) is tuple and _is_struct(get_args(_bare(kind))[0]):
+            return self._array(value, kind, path)
+        try:
+            return msgspec.convert(value, kind, dec_hook=self._dec_hook)
+        except msgspec.ValidationError as error:
+            self._invalid(value, kind, path, str(error))
+        return None
+
+    def _struct(self, value: object, kind: type[msgspec.Struct], path: KeyPath) -> Any:
+        if not isinstance(value, dict):
+            self._mistakes.add_value(path, value, f"a table, [{dotted(path)}]")
+            return None
+        fields = _fields(kind)
+        tag = kind.__struct_config__.tag_field
+        for key in [key for key in value if key not in fields and key != tag]:
+            unknown = (*path, key)
+            what = f"unknown key {dotted(unknown)} = {shown(value[key])}"
+            if isinstance(value[key], dict):
+                what = f"unknown table [{dotted(unknown)}]"
+            self._mistakes.add(unknown, f"{what}: {nearest(key, fields)}")
+        built = {}
+        complete = True
+        for key, field in fields.items():
+            if key in value:
+                built[field.name] = self.build(value[key], field.type, (*path, key))
+            elif field.required:
+                table = f"[{dotted(path)}]" if path else "the file"
+                expected = _description(field.type) or "a value"
+                self._mistakes.add(path, f"{table} has no {key}: expected {expected}")
+                complete = False
+        return kind(**built) if complete else None
+
+    def _one_of(
+        self, value: dict[str, Any], kinds: dict[str, type[msgspec.Struct]], path: KeyPath
+    ) -> Any:
+        """Returns the struct type that matches the tag of *value*."""
+        field = next(iter(kinds.values())).__struct_config__.tag_field or "type"
+        tag = value.get(field)
+        if isinstance(tag, str) and tag in kinds:
+            return self._struct(value, kinds[tag], path)
+        if tag is None:
+            known = ", ".join(kinds)
+            self._mistakes.add(path, f"[{dotted(path)}] has no {field}: expected one of {known}")
+        else:
+            inner = (*path, field)
+            what = f"{dotted(inner)} = {shown(tag)}: {nearest(str(tag), kinds)}"
+            self._mistakes.add(inner, what)
+        return None
+
+    def _tables(self, value: object, kind: Any, path: KeyPath) -> Any:
+        name_kind, table_kind = get_args(kind)
+        if not isinstance(value, dict):
+            self._mistakes.add_value(path, value, f"tables, [{dotted(path)}.NAME]")
+            return None
+        built = {}
+        for name, table in value.items():
+            inner = (*path, name)
+            try:
+                msgspec.convert(name, name_kind)
+            except msgspec.ValidationError:
+                expected = _description(name_kind) or "another name"
+                self._mistakes.add(inner, f"the name in [{dotted(inner)}]: expected {expected}")
+            built[name] = self.build(table, table_kind, inner)
+        return built
+
+    def _array(self, value: object, kind: Any, path: KeyPath) -> Any:
+        if not isinstance(value, list):
+            self._mistakes.add_value(path, value, f"an array of tables, [[{dotted(path)}]]")
+            return None
+        inner = get_args(_bare(kind))[0]
+        built = tuple(self.build(entry, inner, (*path, i)) for i, entry in enumerate(value))
+        if None not in built:
+            try:
+                return msgspec.convert(built, kind)  # checks the length constraints
+            except msgspec.ValidationError as error:
+                self._invalid(value, kind, path, str(error))
+        return built
+
+    def _invalid(self, value: object, kind: Any, path: KeyPath, message: str) -> None:
+        words = [str(word) for word in _literals(kind)]
+        if words and not isinstance(value, dict | list):
+            near = nearest(str(value), words)
+            self._mistakes.add(path, f"{dotted(path)} = {shown(value)}: {near}")
+            return
+        inner = _INNER_PLACE.search(message)
+        expected = _description(kind)
+        if inner is not None:
+            message = message[: inner.start()]
+            for index in _INDEX.findall(inner["path"]):
+                path = (*path, int(index))
+                value = value[int(index)] if isinstance(value, list) else value
+                expected = _description(_element_kind(kind)) or expected
+        message = message.removeprefix("Expected ").removeprefix("expected ").replace("`", "")
+        self._mistakes.add_value(path, value, expected or message)
+
+
+@cache
+def _fields(kind: type[msgspec.Struct]) -> dict[str, msgspec.structs.FieldInfo]:
+    return {field.encode_name: field for field in msgspec.structs.fields(kind)}
+
+
+def _has_places(kind: Any) -> bool:
+    """Returns whether a dict's values are built one by one, so that errors get line numbers."""
+    return _is_struct(kind) or get_origin(kind) is Annotated
+
+
+def _is_struct(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, msgspec.Struct)
+
+
+def _bare(kind: Any) -> Any:
+    """Returns *kind* without its annotations."""
+    return get_args(kind)[0] if get_origin(kind) is Annotated else kind
+
+
+def _tagged(kind: Any) -> dict[str, type[msgspec.Struct]]:
+    """Returns the struct types of a tagged union by tag, or nothing for any other *kind*."""
+    structs = [part for part in get_args(kind) if _is_struct(part)]
+    if len(structs) < 2:
+        return {}
+    return {str(part.__struct_config__.tag): part for part in structs}
+
+
+def _literals(kind: Any) -> tuple[Any, ...]:
+    """Returns the allowed strings of a field that accepts only literals."""
+    if get_origin(kind) is Literal:
+        return get_args(kind)
+    parts = [part for part in get_args(kind) if part is not type(None)]
+    is_optional = len(parts) == 1 and len(get_args(kind)) == 2 and get_origin(kind) is not tuple
+    return _literals(parts[0]) if is_optional and get_origin(kind) is not list else ()
+
+
+def _table_kind(kind: Any) -> Any:
+    """Returns the struct type of an optional struct, or else *kind*."""
+    structs = [part for part in get_args(kind) if _is_struct(part)]
+    is_optional = len(structs) == 1 and set(get_args(kind)) == {structs[0], type(None)}
+    return structs[0] if is_optional else kind
+
+
+def _description(kind: Any) -> str | None:
+    """Returns the Meta description of *kind*, which may be optional."""
+    if get_origin(kind) is Annotated:
+        for note in get_args(kind)[1:]:
+            if isinstance(note, msgspec.Meta) and note.description:
+                return note.description
+        return _description(get_args(kind)[0])
+    for part in get_args(kind) if get_origin(kind) not in (tuple, list, dict) else ():
+        if found := _description(part):
+            return found
+    return None
+
+
+def _element_kind(kind: Any) -> Any:
+    """Returns X for ``tuple[X, ...]``, which may be annotated or optional."""
+    if get_origin(kind) in (tuple, list):
+        return get_args(kind)[0]
+    for part in get_args(kind):
+        if get_args(part):
+            return _element_kind(part)
+    return kind

@@ -1,0 +1,152 @@
+"""Passwords, invitations and sessions, for the portal and a node's web UI.
+
+Only hashes of secrets are stored. Every account is created without a password, and its owner sets
+one through a single-use link.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import re
+import secrets
+import sqlite3
+import threading
+import time
+
+from edgesdk.errors import PortalError
+from edgesdk.support.web.sqlite_file import SqliteFile
+from edgesdk.support.web.throttle import SignInThrottle
+
+SESSION_S = 14 * 86400
+_LEAST_PASSWORD = 10
+_WRONG = "name or password is wrong"
+
+
+class Passwords:
+    """Signs the accounts of *database* in and out. Thread-safe.
+
+    It needs the tables ``user (id, name, password, token, invitation)`` and ``session (id, user,
+    expires)``.
+    """
+
+    def __init__(self, database: SqliteFile) -> None:
+        self._database = database
+        self._throttle = SignInThrottle()
+        self._lock = threading.Lock()
+
+    def names(self) -> list[str]:
+        """Returns the names of all accounts."""
+        return [row[0] for row in self._database.read.execute("SELECT name FROM user ORDER BY 1")]
+
+    def invite(self, user: int) -> str:
+        """Returns a single-use secret with which the account's owner sets a new password."""
+        secret = secrets.token_urlsafe(24)
+        self._change(user, "invitation = ?", hash_secret(secret))
+        return secret
+
+    def invite_named(self, name: str) -> str:
+        """Like :meth:`invite`, by account name. Raises PortalError if there is no such account."""
+        found = self._database.read.execute("SELECT id FROM user WHERE name = ?", [name]).fetchone()
+        if found is None:
+            known = ", ".join(self.names())
+            raise PortalError(f"there is no account {name!r}; accounts: {known}", status=404)
+        return self.invite(found[0])
+
+    def accept(self, secret: str, password: str) -> str:
+        """Sets the password of the invited account, and ends its sessions, its token and the link.
+
+        Returns the secret of a new session. Raises PortalError.
+        """
+        if len(password) < _LEAST_PASSWORD:
+            raise PortalError(
+                f"the password is too short: expected at least {_LEAST_PASSWORD} characters"
+            )
+        hashed = _scrypt(password, os.urandom(16))
+        with self._database.write() as rows:
+            found = rows.execute(
+                "UPDATE user SET password = ?, invitation = NULL, token = NULL "
+                "WHERE invitation = ? RETURNING id",
+                [hashed, hash_secret(secret)],
+            ).fetchone()
+            if found is None:
+                raise PortalError(
+                    "this link has already been used, or was replaced by a newer one", status=403
+                )
+            rows.execute("DELETE FROM session WHERE user = ?", [found[0]])
+        with self._lock:
+            self._throttle.reset(found[0])
+        return self._begin(found[0], hashed)
+
+    def sign_in(self, name: str, password: str, client: str) -> str:
+        """Checks the password and returns the secret of a new session.
+
+        client: the client's address; empty if clients cannot be distinguished. Raises PortalError,
+        with status 429 after too many wrong passwords (see :class:`SignInThrottle`).
+        """
+        found = self._database.read.execute(
+            "SELECT id, password FROM user WHERE name = ?", [name]
+        ).fetchone()
+        with self._lock:
+            account = found["id"] if found else name.lower()[:64]
+            if not self._throttle.admit(account, client[:64], time.monotonic()):
+                raise PortalError("too many wrong passwords: try again in an hour", status=429)
+        known = found["password"] if found and found["password"] else _NOBODY
+        # Hash for unknown names too, so that timing does not reveal which accounts exist.
+        if not hmac.compare_digest(_scrypt(password, known[:16]), known) or known is _NOBODY:
+            raise PortalError(_WRONG, status=403)
+        with self._lock:
+            self._throttle.succeeded(found["id"], client[:64])
+        return self._begin(found["id"], known)
+
+    def session_row(self, secret: str) -> sqlite3.Row | None:
+        """Returns the ``user`` row of a valid session, or None."""
+        row: sqlite3.Row | None = self._database.read.execute(
+            "SELECT user.* FROM session JOIN user ON user.id = user WHERE session.id = ? "
+            "AND expires > ?",
+            [hash_secret(secret), time.time()],
+        ).fetchone()
+        return row
+
+    def end_session(self, secret: str) -> None:
+        """Signs the session out; an unknown one is ignored."""
+        self._database.read.execute("DELETE FROM session WHERE id = ?", [hash_secret(secret)])
+
+    def _begin(self, user: int, password: bytes) -> str:
+        """Starts a session, unless the hash *password* was replaced while it was being checked."""
+        secret = secrets.token_urlsafe(32)
+        now = time.time()
+        with self._database.write() as rows:
+            rows.execute("DELETE FROM session WHERE expires < ?", [now])
+            done = rows.execute(
+                "INSERT INTO session SELECT ?, id, ? FROM user WHERE id = ? AND password = ?",
+                [hash_secret(secret), now + SESSION_S, user, password],
+            )
+        if not done.rowcount:
+            raise PortalError(_WRONG, status=403)
+        return secret
+
+    def _change(self, user: int, what: str, value: object) -> None:
+        query = f"UPDATE user SET {what} WHERE id = ?"  # noqa: S608 (callers pass a literal)
+        done = self._database.read.execute(query, [value, user])
+        if not done.rowcount:
+            raise PortalError(f"there is no account {user}", status=404)
+
+
+def check_name(name: str) -> None:
+    """Raises PortalError unless *name* can name an account."""
+    if not re.fullmatch(r"[^\s\x00-\x1f]{1,64}", name):
+        raise PortalError(f"the name {name[:70]!r}: expected 1 to 64 characters without spaces")
+
+
+def hash_secret(secret: str) -> bytes:
+    """Hashes a random secret. A fast hash is enough, because the secret cannot be guessed."""
+    return hashlib.sha256(secret.encode()).digest()
+
+
+def _scrypt(password: str, salt: bytes) -> bytes:
+    return salt + hashlib.scrypt(password.encode(), salt=salt, n=1 << 14, r=8, p=1)
+
+
+_NOBODY = _scrypt(secrets.token_hex(), bytes(16))

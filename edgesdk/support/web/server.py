@@ -1,0 +1,239 @@
+"""Runs an HTTP server in a thread, with limits on connections and requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import threading
+import weakref
+from typing import Any
+
+import uvicorn
+from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
+
+from edgesdk.errors import UsageError
+from edgesdk.node.web.access import CONNECTION_STATE, WebAccess
+from edgesdk.node.web.app import make_app
+from edgesdk.node.web.preview import PreviewHub
+from edgesdk.support.listen import parse_listen, parse_open_listen
+from edgesdk.support.snapshot import ClusterView, NodeView, PastView
+
+_CONNECTIONS = 64
+_EXPOSED_CONNECTIONS = 128
+_CONNECTIONS_PER_CLIENT = 48
+_HEAD_BYTES = 16 << 10
+_SEND_BYTES = 128 << 10
+_REQUEST_S = 10.0
+_KEEP_ALIVE_S = 5
+_CLOSE_S = 1.0
+
+
+class HttpServer:
+    """Serves *app* on *listen* (``"127.0.0.1:8080"``; port 0 takes a free one) in a thread.
+
+    exposed: allow an address beyond loopback. The caller is then responsible for authentication.
+    tls: serve HTTPS with this context.
+    proxied: all connections come from a reverse proxy, so there is no limit per client address.
+
+    Raises UsageError for an invalid address, and, in :meth:`start`, for one that is taken.
+    """
+
+    def __init__(
+        self,
+        app: ASGIApp,
+        listen: str,
+        *,
+        exposed: bool = False,
+        tls: ssl.SSLContext | None = None,
+        proxied: bool = False,
+    ) -> None:
+        self._app = app
+        self._listen = listen
+        self._host, self._port = (parse_open_listen if exposed else parse_listen)(listen)
+        self._tls = tls
+        self._connections = _EXPOSED_CONNECTIONS if exposed else _CONNECTIONS
+        self._per_client = _CONNECTIONS_PER_CLIENT if exposed and not proxied else None
+        self._server: uvicorn.Server | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+
+    @property
+    def url(self) -> str:
+        """Returns the server's address, once started: ``http://127.0.0.1:8080``."""
+        host = f"[{self._host}]" if ":" in self._host else self._host
+        return f"{'http' if self._tls is None else 'https'}://{host}:{self._port}"
+
+    def start(self) -> None:
+        """Starts to listen; when this returns, requests are answered."""
+        listener = self._bind()
+        self._port = listener.getsockname()[1]
+        config = uvicorn.Config(
+            self._app,
+            http=_PatientProtocol,
+            ws="none",
+            loop="asyncio",
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            server_header=False,
+            # Any local client could otherwise choose its address by X-Forwarded-For.
+            proxy_headers=False,
+            limit_concurrency=self._connections,
+            h11_max_incomplete_event_size=_HEAD_BYTES,
+            timeout_keep_alive=_KEEP_ALIVE_S,
+            timeout_graceful_shutdown=1,
+        )
+        config.load()
+        config.ssl = self._tls
+        self._server = uvicorn.Server(config)
+        self._thread = threading.Thread(
+            target=self._serve, args=(self._server, listener), name="web", daemon=True
+        )
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stops the server and disconnects viewers, within about a second; idempotent."""
+        if self._server is None or self._thread is None:
+            return
+        self._server.should_exit = True
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop has ended by itself
+                self._loop.call_soon_threadsafe(self._hang_up)
+        self._thread.join(_CLOSE_S)
+        if self._thread.is_alive():
+            self._server.force_exit = True
+            self._thread.join(_CLOSE_S)
+        self._server = None
+
+    def _bind(self) -> socket.socket:
+        family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
+        listener = _BoundedListener(family, 2 * self._connections, self._per_client)
+        try:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            # Inherited by connections. A small buffer keeps stale frames from queuing for a slow
+            # viewer.
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
+            # Also inherited. Without it, the body waits 40 ms for the ACK of the headers.
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            listener.bind((self._host, self._port))
+            listener.listen(_CONNECTIONS)
+        except OSError as error:
+            listener.close()
+            raise UsageError(
+                f"cannot listen on {self._listen!r}: {error.strerror}; choose another port, or "
+                "port 0 for any free one"
+            ) from None
+        listener.setblocking(False)
+        return listener
+
+    def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
+        async def serve() -> None:
+            self._loop = asyncio.get_running_loop()
+            try:
+                await server.serve(sockets=[listener])
+            finally:
+                self._hang_up()
+                self._loop = None
+
+        asyncio.run(serve())
+
+    def _hang_up(self) -> None:
+        """Ends streaming responses. Called in the event loop's thread."""
+
+
+class PreviewServer(HttpServer):
+    """Serves an application with live previews from *hub*, and ends them when it closes."""
+
+    def __init__(self, app: ASGIApp, listen: str, hub: PreviewHub, **options: Any) -> None:
+        super().__init__(app, listen, **options)
+        self._hub = hub
+
+    def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
+        super()._serve(server, listener)
+        self._hub.close()
+
+    def _hang_up(self) -> None:
+        self._hub.end()
+
+
+class WebServer(PreviewServer):
+    """Serves *view*, the recordings in *past* and the activity of *cluster* on *listen*.
+
+    *access* decides which clients are admitted. The default is this process's user and root.
+    Previews are rendered on demand from the latest frame, so they never block the node.
+    """
+
+    def __init__(
+        self,
+        view: NodeView,
+        listen: str,
+        past: PastView | None = None,
+        *,
+        access: WebAccess | None = None,
+        cluster: ClusterView | None = None,
+    ) -> None:
+        hub, host = PreviewHub(view), parse_listen(listen)[0]
+        app = make_app(view, hub, host, past, access=access, cluster=cluster)
+        super().__init__(app, listen, hub)
+
+
+class _BoundedListener(socket.socket):
+    """Closes new connections beyond a limit.
+
+    Uvicorn counts a connection only after its TLS handshake. Clients that never finish one could
+    otherwise use up the file descriptors that the node's cameras need.
+    """
+
+    def __init__(self, family: socket.AddressFamily, most: int, per_client: int | None) -> None:
+        super().__init__(family, socket.SOCK_STREAM)
+        self._most, self._per_client = most, per_client or most
+        self._clients: weakref.WeakKeyDictionary[socket.socket, str] = weakref.WeakKeyDictionary()
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        connection, address = super().accept()
+        clients = [client for known, client in self._clients.items() if known.fileno() >= 0]
+        if len(clients) >= self._most or clients.count(address[0]) >= self._per_client:
+            connection.close()
+            raise ConnectionAbortedError  # asyncio then waits for the next connection
+        self._clients[connection] = address[0]
+        return connection, address
+
+
+class _PatientProtocol(H11Protocol):
+    """Closes connections that do not complete a request in time."""
+
+    _patience: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        # Each request gets a shallow copy of this, so those of a connection share the inner one.
+        self.app_state = {**self.app_state, CONNECTION_STATE: {}}
+        self._wait_for_request()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        self._wait_for_request()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if self._patience is not None:
+            self._patience.cancel()
+
+    def _wait_for_request(self) -> None:
+        if self._answering():
+            if self._patience is not None:
+                self._patience.cancel()
+                self._patience = None
+        elif self._patience is None:
+            self._patience = self.loop.call_later(_REQUEST_S, self._hang_up)
+
+    def _answering(self) -> bool:
+        request: RequestResponseCycle | None = self.cycle
+        return request is not None and not request.response_complete
+
+    def _hang_up(self) -> None:
+        if not self._answering() and not self.transport.is_closing():
+            self.transport.close()

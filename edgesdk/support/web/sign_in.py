@@ -1,0 +1,124 @@
+"""HTTP routes for signing in and out, shared by the portal and a node's web UI."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Collection
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from edgesdk.errors import PortalError
+from edgesdk.support.web.passwords import SESSION_S, Passwords
+
+
+class _SignIn(msgspec.Struct, forbid_unknown_fields=True):
+    name: str
+    password: str
+
+
+class _Acceptance(msgspec.Struct, forbid_unknown_fields=True):
+    invitation: str
+    password: str
+
+
+def sign_in_routes(accounts: Passwords, cookie: str, behind: Collection[str]) -> list[Route]:
+    """Returns the routes that begin and end sessions. They raise PortalError.
+
+    cookie: the prefix of the session cookie's name.
+    behind: the lower-case host names of an HTTPS reverse proxy, whose X-Forwarded-For is trusted.
+    """
+
+    async def sign_in(request: Request) -> Response:
+        """Signs in with ``name`` and ``password`` from the JSON body, and sets a session cookie
+        that is valid for 14 days.
+        """
+        given = await _read(request, _SignIn)
+        client = ""  # on loopback, all clients have one address
+        if request.url.hostname in behind:
+            forwarded = ",".join(request.headers.getlist("x-forwarded-for"))
+            client = forwarded.rpartition(",")[2].strip()
+        elif request.url.scheme == "https" and request.client is not None:
+            client = request.client.host
+        return _begun(
+            request,
+            await run_in_threadpool(accounts.sign_in, given.name, given.password, client),
+        )
+
+    async def accept(request: Request) -> Response:
+        """Accepts an invitation. The JSON body has the ``invitation`` secret and the account's new
+        ``password``. Sets a session cookie.
+        """
+        given = await _read(request, _Acceptance)
+        secret = await run_in_threadpool(accounts.accept, given.invitation, given.password)
+        return _begun(request, secret)
+
+    async def sign_out(request: Request) -> Response:
+        """Ends the current session and deletes its cookie."""
+        check_origin(request)
+        await run_in_threadpool(accounts.end_session, session_secret(request, cookie))
+        response = JSONResponse({})
+        response.delete_cookie(_cookie(request, cookie))
+        return response
+
+    def _begun(request: Request, secret: str) -> Response:
+        response = JSONResponse({})
+        response.set_cookie(
+            _cookie(request, cookie),
+            secret,
+            max_age=SESSION_S,
+            httponly=True,
+            samesite="strict",
+            secure=request.url.scheme == "https" or request.url.hostname in behind,
+        )
+        return response
+
+    return [
+        Route("/api/login", sign_in, methods=["POST"]),
+        Route("/api/invitation", accept, methods=["POST"]),
+        Route("/api/logout", sign_out, methods=["POST"]),
+    ]
+
+
+def session_secret(request: HTTPConnection, cookie: str) -> str:
+    """Returns the value of the session cookie; empty without one."""
+    return request.cookies.get(_cookie(request, cookie), "")
+
+
+def _cookie(request: HTTPConnection, prefix: str) -> str:
+    """Returns the cookie's name: browsers share cookies between the ports of a host."""
+    return f"{prefix}-{request.url.port or 443}"
+
+
+def check_origin(request: HTTPConnection) -> None:
+    """Raises PortalError for a cross-origin request (CSRF protection)."""
+    origin = request.headers.get("origin")
+    if origin is not None and urlsplit(origin).netloc != request.headers.get("host"):
+        raise PortalError("cross-origin requests are not allowed", status=403)
+
+
+async def _read(request: Request, kind: type[Any]) -> Any:
+    check_origin(request)
+    try:
+        return msgspec.json.decode(await read_body(request, 10_000), type=kind)
+    except msgspec.DecodeError as error:
+        raise PortalError(f"invalid request: {error}") from None
+
+
+async def read_body(request: Request, most: int) -> bytes:
+    """Returns the body. Raises PortalError once it exceeds *most* bytes."""
+    too_large = PortalError(f"the request is larger than {most >> 10} KB", status=413)
+    declared = request.headers.get("content-length", "")
+    if declared.isdecimal() and int(declared) > most:
+        raise too_large
+    data = io.BytesIO()  # its getvalue() makes no copy
+    async for chunk in request.stream():
+        if data.tell() + len(chunk) > most:
+            raise too_large
+        data.write(chunk)
+    return data.getvalue()

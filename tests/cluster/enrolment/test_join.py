@@ -1,0 +1,149 @@
+"""A box joins by a token: once, in time, and only where the token was made."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from edgesdk.cluster.discovery import DiscoveredNode
+from edgesdk.cluster.enrolment.join import VALID_S, Invitations, JoinServer, JoinToken, join_cluster
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.errors import JoinError, UsageError
+from edgesdk.support.listen import free_port
+
+
+@pytest.fixture(autouse=True)
+def no_discovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("edgesdk.cluster.enrolment.join.browse", lambda *_: ([], []))
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[JoinServer]:
+    authority = Authority.create(tmp_path / "authority", "home")
+    credentials = Credentials.load(authority.add("recorder").bundle)
+    made = JoinServer(
+        authority,
+        credentials,
+        host=lambda: "127.0.0.1",
+        bind="127.0.0.1",
+        seeds=lambda: ["127.0.0.1:7440"],
+    )
+    yield made
+    made.close()
+
+
+def test_a_box_gets_a_certificate_for_a_key_of_its_own(server: JoinServer, tmp_path: Path) -> None:
+    bundle = tmp_path / "box.bundle"
+    seeds = join_cluster(JoinToken.parse(str(server.invite())), "attic", bundle)
+    assert seeds == ["127.0.0.1:7440"]
+    assert Credentials.load(bundle).node_id == "attic"
+    assert bundle.stat().st_mode & 0o077 == 0
+
+
+def test_a_port_that_is_taken_keeps_nobody_out(tmp_path: Path) -> None:
+    authority = Authority.create(tmp_path / "authority", "home")
+    credentials = Credentials.load(authority.add("recorder").bundle)
+    with socket.create_server(("0.0.0.0", 0)) as other:
+        port = other.getsockname()[1]
+        server = JoinServer(
+            authority, credentials, host=lambda: "127.0.0.1", port=port, seeds=lambda: []
+        )
+        join_cluster(server.invite(), "attic", tmp_path / "box")
+        server.close()
+
+
+def test_a_token_works_once(server: JoinServer, tmp_path: Path) -> None:
+    token, other = server.invite(), server.invite()
+    join_cluster(token, "attic", tmp_path / "one")
+    with pytest.raises(JoinError, match="already used"):
+        join_cluster(token, "attic", tmp_path / "two")
+    assert not (tmp_path / "two").exists()
+    join_cluster(other, "attic", tmp_path / "two")
+    assert Credentials.load(tmp_path / "two").node_id == "attic-2"
+
+
+def test_a_secret_ends_after_ten_minutes() -> None:
+    invitations = Invitations()
+    secret = invitations.create(100.0)
+    assert not invitations.redeem(secret, 100.0 + VALID_S)
+    assert not invitations.any_open(100.0 + VALID_S)
+
+
+def test_who_is_not_the_inviting_machine_learns_nothing(server: JoinServer, tmp_path: Path) -> None:
+    token = server.invite()._replace(fingerprint=bytes(10))
+    with pytest.raises(JoinError, match="not the machine that printed this token"):
+        join_cluster(token, "attic", tmp_path / "box")
+    # The secret was not shown, so it is still good.
+    join_cluster(server.invite()._replace(secret=token.secret), "attic", tmp_path / "box")
+
+
+def test_another_member_cannot_pose_as_the_inviter(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority(tmp_path / "authority")
+    member = Credentials.load(authority.add("camera").bundle)
+    impostor = JoinServer(authority, member, host=lambda: "127.0.0.1", seeds=lambda: [])
+    admit = Mock()
+    monkeypatch.setattr(impostor, "_admit", admit)
+    token = server.invite()
+    diverted = token._replace(port=impostor.invite().port)
+    inviter = server._credentials.certificate.public_bytes(Encoding.DER)
+    replayed = server._invitations.proofs(inviter, time.monotonic())
+    for proofs in (b"", replayed):
+        monkeypatch.setattr(impostor._invitations, "proofs", Mock(return_value=proofs))
+        with pytest.raises(JoinError, match="not the machine that printed this token"):
+            join_cluster(diverted, "attic", tmp_path / "box")
+    impostor.close()
+    admit.assert_not_called()
+    join_cluster(token, "attic", tmp_path / "box")
+
+
+def test_an_inviter_of_an_earlier_release_sends_no_proof_and_is_joined(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unmarked = bytes(range(10))
+    monkeypatch.setattr(server._invitations, "proofs", lambda *_: b"")
+    monkeypatch.setattr(server._invitations, "redeem", lambda secret, now: secret == unmarked)
+    join_cluster(server.invite()._replace(secret=unmarked), "attic", tmp_path / "box")
+    assert Credentials.load(tmp_path / "box").node_id == "attic"
+
+
+def test_wrong_tokens_are_tried_ten_times_a_minute_at_most(
+    server: JoinServer, tmp_path: Path
+) -> None:
+    token = server.invite()
+    for _ in range(10):
+        with pytest.raises(JoinError, match="already used"):
+            join_cluster(token._replace(secret=bytes(10)), "attic", tmp_path / "box")
+    with pytest.raises(JoinError, match="wait a minute"):
+        join_cluster(token, "attic", tmp_path / "box")
+
+
+def test_where_nobody_invites_the_message_says_what_to_do(tmp_path: Path) -> None:
+    port = free_port()
+    with pytest.raises(JoinError, match="edgesdk invite"):
+        join_cluster(JoinToken("127.0.0.1", port, bytes(10), bytes(10)), "attic", tmp_path / "box")
+
+
+@pytest.mark.parametrize("text", ["", "EDGE-", "EDGE-7K3F", "hello", "EDGE-" + "A" * 43])
+def test_half_a_token_is_no_token(text: str) -> None:
+    with pytest.raises(UsageError, match="copy the whole token"):
+        JoinToken.parse(text)
+
+
+def test_an_inviter_that_is_not_at_the_tokens_address_is_found_by_discovery(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = server.invite()
+    announced = DiscoveredNode(token.fingerprint.hex()[:16], "recorder", 7440, "", ("127.0.0.1",))
+    monkeypatch.setattr("edgesdk.cluster.enrolment.join.browse", lambda *_: ([], [announced]))
+    assert join_cluster(token._replace(host="127.0.0.2"), "attic", tmp_path / "box") == [
+        "127.0.0.1:7440"
+    ]

@@ -1,0 +1,110 @@
+"""What nodes tell each other of people who walk from the views of one to those of the other."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+
+from edgesdk.cluster.identities import IdentityExchange
+from edgesdk.errors import WireError
+from edgesdk.graph.identity.directory import SECOND, CameraIdentities, IdentityDirectory
+from edgesdk.graph.identity.travel import TravelTimes
+from edgesdk.runtime.pipeline.identities import NodeIdentities
+
+APPLICATION = "a" * 64
+RED = np.float32([1.0, 0.0, 0.1])
+
+
+def at_once(function: Callable[[], object], seconds: float) -> bool:
+    function()
+    return True
+
+
+@dataclass
+class Site:
+    """Some nodes, whose requests go through bytes as between machines."""
+
+    nodes: dict[str, IdentityExchange] = field(default_factory=dict)
+    asked: list[tuple[str, Any]] = field(default_factory=list)
+
+    def add(self, name: str, application: str = APPLICATION) -> NodeIdentities:
+        identities = NodeIdentities()
+        directory = IdentityDirectory(TravelTimes(), 60 * SECOND, similarity=0.8)
+        identities.directories[application] = directory
+
+        def ask(peer: Any, verb: str, body: Any, seconds: float) -> Any:
+            self.asked.append((peer.node_id, body))
+            body = msgspec.msgpack.decode(msgspec.msgpack.encode(body))
+            answer = self.nodes[peer.node_id].answer(SimpleNamespace(node_id=name), body)  # type: ignore[arg-type]
+            return msgspec.msgpack.decode(msgspec.msgpack.encode(answer))
+
+        def peers() -> Any:
+            return [SimpleNamespace(node_id=other) for other in self.nodes if other != name]
+
+        self.nodes[name] = IdentityExchange(lambda: identities, at_once, peers, ask)
+        return identities
+
+
+def walk(identities: NodeIdentities, camera: str, ago_s: float, key: str = APPLICATION) -> str:
+    """Lets somebody in red be seen for two seconds, that long ago; returns their identity."""
+    view = CameraIdentities(camera, identities.directories[key])
+    began = time.time_ns() - int((ago_s + 2) * SECOND)
+    found: list[str | None] = []
+    for step in range(11):
+        due = view.due([1], began + step * SECOND // 5)
+        found = view.identify(
+            [1], dict.fromkeys([1] if due else [], RED), began + step * SECOND // 5
+        )
+    assert found[0] is not None
+    return found[0]
+
+
+def test_who_left_one_node_is_known_on_the_next_and_both_learn_the_way() -> None:
+    site = Site()
+    door, yard = site.add("a"), site.add("b")
+    name = walk(door, "door", 20)
+    site.nodes["a"].tell()
+    assert walk(yard, "yard", 5) == name
+    walk(door, "door", 3)
+    site.nodes["a"].tell()
+    assert "b/yard" in door.directories[APPLICATION].travel.export()["door"]
+    assert "yard" in yard.directories[APPLICATION].travel.export()["a/door"]
+
+
+def test_nobody_is_told_twice_nor_where_another_application_runs() -> None:
+    site = Site()
+    door = site.add("a")
+    other = site.add("b", "b" * 64)
+    walk(door, "door", 5)
+    site.nodes["a"].tell()
+    site.nodes["a"].tell()
+    assert [body[1] for _, body in site.asked] == [[]]  # it was asked, and told of nobody
+    assert other.directories["b" * 64].people == {}
+
+
+def test_only_nodes_that_see_the_next_places_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(IdentityDirectory.__module__ + "._EXPLORED", 1 << 64)  # else one in 64
+    site = Site()
+    door = site.add("a")
+    site.add("b")
+    site.add("c")
+    for _ in range(100):
+        door.directories[APPLICATION].travel.observe("door", "c/roof", 10)
+    walk(door, "door", 5)
+    site.nodes["a"].tell()
+    assert {node for node, _ in site.asked} == {"c"}
+
+
+@pytest.mark.parametrize(
+    "wrong", [None, ["x", []], [APPLICATION, [["0123456789", "door", 1.0, [b"\x00\x7c"]]]]]
+)
+def test_malformed_news_are_refused(wrong: Any) -> None:
+    site = Site()
+    site.add("a")
+    with pytest.raises(WireError, match="malformed identities"):
+        site.nodes["a"].answer(SimpleNamespace(node_id="b"), wrong)  # type: ignore[arg-type]

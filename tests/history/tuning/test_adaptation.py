@@ -1,0 +1,176 @@
+"""A detector learns a camera's scene from what people say, and forgets what does not help."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import av
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+import edgesdk as edge
+from edgesdk.cli.models import app as models
+from edgesdk.history.node_history import LiveHistory
+from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
+from edgesdk.history.tuning.adaptation import examine
+from edgesdk.models.score_head import LabelledPicture, brightened, gain_of
+from edgesdk.runtime import Node
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel
+from tests.conftest import Cards, records_of
+from tests.history.conftest import NEVER
+from tests.waiting import PATIENCE
+
+LAMP = (0.0, 0.0, 0.25, 0.25)
+
+
+def walker(number: int) -> tuple[float, float, float, float]:
+    """Where the walker is: a cell of the lower half, another one in each picture."""
+    x, y = number * 7 % 4 / 4, 0.5 + number * 3 % 2 / 4
+    return x, y, x + 0.25, y + 0.25
+
+
+def picture(number: int) -> np.ndarray[Any, Any]:
+    """A lamp, which is the brightest, and a walker with stripes."""
+    image = np.zeros((320, 320, 3), np.uint8)
+    image[:80, :80] = 230
+    x1, y1, x2, y2 = (round(side * 320) for side in walker(number))
+    image[y1:y2, x1:x2] = 170
+    image[y1:y2:8, x1:x2] = 90
+    return image
+
+
+def labelled(
+    number: int, chance: np.random.Generator, *, mistaken: float = 0.0, apart: bool = True
+) -> LabelledPicture:
+    """A picture with a lamp and a walker that a detector takes for the same, and what is said of
+    them; a share of it is *mistaken*. Where they are not *apart*, nothing tells them from one
+    another."""
+    boxes = np.array([LAMP, walker(number)], np.float32) * 320
+    found = edge.Detections(
+        boxes, chance.uniform(0.4, 0.6, 2).astype(np.float32), np.ones(2, np.int32), ("bright",) * 2
+    )
+    right = np.array([0.0, 1.0]) if apart else chance.permutation([0.0, 1.0])
+    wrong = chance.random(2) < mistaken
+    image = picture(number) if apart else np.zeros((320, 320, 3), np.uint8)
+    return LabelledPicture.of(number, found, image, np.where(wrong, 1 - right, right), ())
+
+
+def test_a_head_that_is_better_on_pictures_it_has_not_seen_counts() -> None:
+    chance = np.random.default_rng(1)
+    done = examine(AdaptedModel(name="m"), [labelled(n, chance) for n in range(120)])
+    assert done.outcome == "accepted"
+    assert done.judgement is not None
+    assert done.judgement.after > done.judgement.before + 0.2
+    assert done.model.undo().head is None
+
+
+def test_verdicts_that_are_partly_wrong_do_not_hurt() -> None:
+    chance = np.random.default_rng(2)
+    said = [labelled(n, chance, mistaken=0.2) for n in range(120)]
+    head = examine(AdaptedModel(name="m"), said).model.head
+    assert head is not None
+    for truth in (labelled(n, chance) for n in range(200, 220)):
+        lamp, walking = head.likely(truth.found, truth.features)
+        assert walking > lamp
+
+
+def test_a_detector_that_sees_more_in_brightened_pictures_looks_at_those() -> None:
+    chance = np.random.default_rng(4)
+    bright = [labelled(n, chance)._replace(bright=True) for n in range(120)]
+    # In the dark it sees the lamp alone.
+    dark = [one._replace(found=one.found.select(np.array([0])), features=one.features[:1],
+                         right=one.right[:1], missed=("bright",), bright=False)
+            for one in bright]  # fmt: skip
+    done = examine(AdaptedModel(name="m"), [*dark, *bright])
+    assert done.outcome == "accepted"
+    assert done.model.head is not None
+    assert done.model.head.bright
+    night = np.full((320, 320, 3), 40, np.uint8)
+    assert brightened(night, gain_of(night)).max() == 255
+    assert gain_of(picture(0)) == 1
+
+
+def test_a_trial_ends_with_the_pictures_that_come_after_it() -> None:
+    chance = np.random.default_rng(3)
+    learnt = examine(AdaptedModel(name="m"), [labelled(n, chance) for n in range(120)]).model.head
+    trial = AdaptedModel(name="m", trial=learnt)
+    assert sum(trial.chosen(frame) is learnt for frame in range(0, 10_000, 5)) == pytest.approx(
+        200, rel=0.1
+    ), "it serves a tenth, whatever an application samples"
+    old = [labelled(n, chance) for n in range(120)]
+    assert examine(trial, old).model == trial, "nothing new was seen"
+    later = [labelled(n, chance) for n in range(120, 180)]
+    assert examine(trial, later).model.head == learnt
+    useless = [labelled(n, chance, apart=False) for n in range(120, 180)]
+    assert examine(trial, useless).model == AdaptedModel(name="m")
+
+
+def test_verdicts_on_recorded_pictures_change_scores_until_they_are_undone(
+    cards: Cards, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(os, "nice", lambda more: more)  # it is for the whole process
+    film, past = tmp_path / "film.mp4", tmp_path / "past"
+    with av.open(str(film), "w") as output:
+        stream = output.add_stream("libx264", rate=10, options={"g": "10"})
+        stream.width, stream.height, stream.pix_fmt = 320, 320, "yuv420p"
+        for number in range(120):
+            output.mux(stream.encode(av.VideoFrame.from_ndarray(picture(number), "bgr24")))
+        output.mux(stream.encode())
+
+    @edge.app(name="look", deadline="5s")
+    def look(camera: edge.Camera) -> object:
+        return camera.detect(cards.cells, score=0.05)
+
+    def run(**more: Any) -> list[dict[str, Any]]:
+        found: list[dict[str, Any]] = []
+        with Node([look], {"yard": f"{film}?pace=fast"}, on_result=found.append, **more) as node:
+            assert node.wait(PATIENCE)
+        return found
+
+    def lamps_win(found: list[dict[str, Any]]) -> int:
+        best = (max(r["outputs"]["output"]["items"], key=by_score) for r in found)
+        return sum(item["box"][1] < 80 for item in best)
+
+    by_score: Callable[[Any], float] = lambda item: item["score"]  # noqa: E731
+    assert lamps_win(run(history=LiveHistory(past, {"yard": NEVER}, NEVER, 0))) == 120
+    for number, row in enumerate(Archive(past).pictures("yard", 0, NEVER)):
+        frame = int(row["utc_ns"]), int(row["incarnation"]), int(row["sequence"])
+        for box, verdict in ((LAMP, "wrong"), (walker(number), "right")):
+            keep_verdict(past, Verdict(camera="yard", utc_ns=frame[0], incarnation=frame[1],
+                sequence=frame[2], verdict=verdict, label="bright", box=box))  # type: ignore[arg-type]  # fmt: skip
+
+    def adapt(*more: str) -> dict[str, Any]:
+        words = ["adapt", cards.cells, "--camera", "yard", "--history", str(past), "--json", *more]
+        done = CliRunner().invoke(models, words, catch_exceptions=False)
+        document: dict[str, Any] = json.loads(done.stdout)
+        return document
+
+    # Played at full speed, the film's pictures have times ahead of the clock.
+    learnt = adapt("--teacher", "none", "--to", "2100-01-01")
+    assert learnt["outcome"] == "accepted"
+    assert learnt["after"] > learnt["before"] + 0.05
+    adapted = run()
+    assert lamps_win(adapted) == 0
+    assert adapted[0]["provenance"][0]["card"] == f"cells+{learnt['head']}"
+
+    # An exact application never takes adapted detections from the history.
+    later = tmp_path / "later"
+    run(history=LiveHistory(later, {"yard": NEVER}, NEVER, 0))
+    exact = edge.app(name="look", deadline="5s", exact=True)(look.function)
+    for app, lamps, inferences in ((exact, 120, 120), (exact, 120, 0), (look, 0, 0)):
+        out = tmp_path / f"again-{lamps}-{inferences}.jsonl"
+        with node_of_the_past(Archive(later), [app], ["yard"], 0, NEVER, out=out) as node, node:
+            assert node.wait(PATIENCE)
+        assert lamps_win(records_of(out)) == lamps
+        assert sum(node.summary().inferences.values()) == inferences
+
+    assert adapt("--undo")["head"] is None
+    assert lamps_win(run()) == 120

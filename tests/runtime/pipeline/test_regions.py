@@ -1,0 +1,164 @@
+"""Regions run as frame groups: in order for files, within a window for live cameras."""
+
+from __future__ import annotations
+
+import random
+
+import av
+import numpy as np
+import pytest
+
+import edgesdk as edge
+from edgesdk.history.node_history import LiveHistory
+from edgesdk.history.replay.diagnosis import explain
+from edgesdk.history.replay.evaluation import evaluate
+from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.store.archive import Archive
+from edgesdk.history.web_view import PastPage
+from edgesdk.integrations.tiles import TiledRequest
+from edgesdk.node.web.drawing import draw
+from edgesdk.runtime import Node
+from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request
+from edgesdk.runtime.pipeline.preview import LivePicture
+from tests.runtime.mock_node import CARD, MockNode, mock_detect
+from tests.waiting import PATIENCE
+
+NEVER = 1 << 62
+
+
+def people(regions, model="mock", **options):
+    def find(camera):
+        return {"found": camera.detect(model, regions=regions)}
+
+    return edge.app(name="people", deadline="600s", **options)(find)
+
+
+def walker(number):
+    return [(500 + 8 * number, 400, 530 + 8 * number, 480)]
+
+
+@pytest.mark.parametrize("mode", ["tiles", "motion", "auto"])
+def test_results_of_a_file_do_not_depend_on_the_order_of_answers(mode):
+    def run(seed):
+        node, dice = MockNode([people(mode)]), random.Random(seed)
+        for number in range(8):
+            node.frame(walker(number))
+            while node.pending and dice.random() < 0.5:
+                node.answer(dice.randrange(len(node.pending)))
+        node.drain()
+        return node.outputs("people"), node.inferences
+
+    outputs, _ = first = run(0)
+    assert [[i["box"] for i in o["found"]["items"]] for *_, o in outputs] == [
+        [list(walker(number)[0])] for number in range(8)
+    ]
+    assert run(1) == run(2) == first
+
+
+def test_one_lost_group_drops_the_frame_instead_of_reporting_fewer_objects():
+    node = MockNode([people("tiles")], lossless=False)
+    node.frame(walker(0))
+    node.answer(1, dropped="deadline")
+    node.drain()
+    assert node.outputs("people") == [(1, "dropped", None)]
+    assert node.pipeline.open_tasks == 0
+
+
+def test_after_a_missed_deadline_frames_are_refused_until_there_is_room():
+    node = MockNode([people("tiles")], lossless=False)
+    node.frame([])
+    node.frame([])
+    node.answer(-1, dropped="deadline")
+    node.drain()
+    node.frame([])
+    node.frame([])
+    assert sum(len(request.pictures) for request in node.pending) == 9
+    node.drain()
+    ends = [(r.record.state, r.record.reason) for r in node.results["people"]]
+    assert ends[2:] == [("ok", None), ("dropped", "queue")]
+
+
+@pytest.mark.parametrize(("exact", "coarser"), [(False, True), (True, False)])
+def test_auto_uses_fewer_regions_if_one_frame_is_too_much(exact, coarser, caplog):
+    node = MockNode([people("auto", exact=exact)], lossless=False)
+    counts = []
+    for number in range(3):  # each frame differs everywhere from the one before
+        node.frame([(960 * (number % 2), 0, 960 * (number % 2 + 1), 1080)])
+        counts.append(sum(len(request.pictures) for request in node.pending))
+        while node.pending:
+            node.answer(dropped="deadline")
+    assert counts[0] == 9
+    assert (counts[2] < counts[1] < 9) if coarser else (counts == [9, 9, 9])
+    assert caplog.text.count("missed the deadline") == 1
+
+
+@pytest.mark.parametrize(
+    ("size", "regions", "warnings"),
+    [((1920, 1080), None, 1), ((1248, 720), None, 0), ((1920, 1080), "auto", 0)],
+)
+def test_a_frame_scaled_down_more_than_threefold_is_warned_of_once(size, regions, warnings, caplog):
+    node = MockNode([people(regions)], size=size)
+    for _ in range(3):
+        node.frame([])
+    assert caplog.text.count('Add regions="auto"') == warnings
+
+
+def test_the_preview_draws_regions_on_request():
+    node, preview = MockNode([people("tiles")]), LivePicture()
+    node.pipeline.keep_pixels = True
+    node.observed = lambda _, info, view, results: preview.update(
+        info, view, results, {"people": ()}, 0
+    )
+    node.frame(walker(0))
+    node.drain()
+    (regions,) = preview.frame.regions
+    assert regions.labels == ("tile",) * 8 + ("frame",)
+    assert draw(preview.frame, regions=True) != draw(preview.frame)
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_a_tiled_request_of_a_client_is_answered_once(lost):
+    image, answers = np.zeros((1080, 1920), np.uint8), []
+    image[600:680, 620:650] = 255
+    whole = ImageRegion(image, "GRAY")
+    parts = TiledRequest(Request(-1, CARD, [whole], 0, answers.append), whole, (416, 416)).parts
+    for part in reversed(parts):
+        values = [mock_detect(tile) for tile in part.pictures]
+        part.done(Outcome(part, dropped="deadline") if lost else Outcome(part, values=values))
+    (answer,) = answers
+    assert answer.dropped if lost else answer.values[0].boxes.tolist() == [[620, 600, 650, 680]]
+
+
+def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
+    video, root = tmp_path / "walk.mp4", tmp_path / "history"
+    with av.open(str(video), "w") as output:
+        stream = output.add_stream("libx264", rate=10, options={"preset": "ultrafast"})
+        stream.width, stream.height = 1920, 1080
+        for number in range(6):
+            image = np.zeros((1080, 1920, 3), np.uint8)
+            image[300:500, 300 + 10 * number : 500 + 10 * number] = 255
+            output.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))
+        output.mux(stream.encode())
+    app = people("auto", cards.cells)
+
+    def run(node):
+        with node:
+            assert node.wait(PATIENCE)
+        return sum(node.summary().inferences.values())
+
+    history = LiveHistory(root, {"c": NEVER}, NEVER, 0.0)
+    source = {"c": f"file:{video}?pace=fast"}
+    assert run(Node([app], source, out=tmp_path / "live.jsonl", history=history)) > 9 + 5
+    archive = Archive(root)
+    with node_of_the_past(archive, [app], ["c"], 0, NEVER, out=tmp_path / "again.jsonl") as node:
+        assert run(node) == 0
+    live, again = (records(tmp_path / name) for name in ("live.jsonl", "again.jsonl"))
+    assert [r["outputs"] for r in live] == [r["outputs"] for r in again]
+    assert all(r["outputs"]["found"]["items"] for r in live)
+
+    rows = archive.pictures("c", *archive.bounds("c", 0, NEVER))
+    frame = evaluate(node.plan, "c", root / "c", rows, int(rows["utc_ns"][-1]))
+    assert "motion region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].why
+    assert "placed no crop there" in explain(node.plan, frame, (0.95, 0.95))[0].why
+    shown = PastPage(root, lambda: node.plan).moment("c", int(rows["utc_ns"][-1]))
+    assert shown["operators"][0]["regions"][-1]["box"] == [0, 0, 1, 1]
