@@ -10,29 +10,36 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from edgesdk.config_checks import check_config, config_warnings
-from edgesdk.errors import ConfigError, UsageError
+from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.support.durations import (
     DURATION_FORM,
     SIZE_FORM,
     SPACE_FORM,
     format_duration,
     parse_duration,
+    parse_size,
+    parse_space,
 )
 from edgesdk.support.listen import (
+    MEMBER_LISTEN_FORM,
     OPEN_LISTEN_FORM,
     parse_listen,
+    parse_member_listen,
+    parse_open_listen,
 )
 from edgesdk.support.toml import read_text
-from edgesdk.support.toml.structs import read_struct
+from edgesdk.support.toml.places import KeyPath
+from edgesdk.support.toml.structs import Mistakes, nearest, read_struct
 
 log = logging.getLogger(__name__)
+_HOUR_NS = 3600 * 1_000_000_000
 
 
 class Duration(int):
@@ -518,3 +525,110 @@ def _joined_source(uri: str, directory: Path) -> str:
 def _joined_application(app: str, directory: Path) -> str:
     place, _, name = app.rpartition(":")
     return f"{directory / place}:{name}" if place.endswith(".py") else app
+
+
+def config_warnings(config: Config) -> Iterator[str]:
+    """Yields settings that are valid, and probably not what their author meant."""
+    if config.cluster is not None and config.cluster.data is not None:
+        yield (
+            "[cluster] data is deprecated and ignored, and can be left out: "
+            "frame groups use the port of [cluster] listen"
+        )
+    for name, app in config.apps.items():
+        for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
+            if getattr(app, key) is not None:
+                yield f'apps.{name}.{key} has no effect without isolation = "process"'
+    results = config.results
+    if results.backups is None and (results.max_size or results.max_age):
+        yield "results.backups is not set, so rotated files are never deleted"
+    periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
+    if config.history is not None:
+        periods["history.results"] = config.history.results
+    for key, period in periods.items():
+        if period is not None and config.history is None:
+            yield f"{key} has no effect without a [history] table: nothing is recorded"
+        elif period is not None and period < _HOUR_NS:
+            yield (
+                f"{key} is {format_duration(period)}, a retention period of under an hour: "
+                '"m" means minutes, not months; for six months write "183d"'
+            )
+
+
+def check_config(config: Config, mistakes: Mistakes) -> None:
+    """Adds the errors of *config* to *mistakes*."""
+    cluster = config.cluster
+    for i, address in enumerate((cluster.listen, *cluster.seeds) if cluster else ()):
+        path: KeyPath = ("cluster", "seeds", i - 1) if i else ("cluster", "listen")
+        if not 0 < int(address.rpartition(":")[2]) < 65536:
+            mistakes.add_value(path, address, "a port of 1 to 65535")
+        elif not i:
+            try:
+                parse_member_listen(address)
+            except UsageError:
+                mistakes.add_value(path, address, MEMBER_LISTEN_FORM)
+    _check_web(config.web, mistakes)
+    _check_results(config.results, mistakes)
+    if config.history is not None:
+        try:
+            parse_space(config.history.free)
+        except ValueError:
+            mistakes.add_value(("history", "free"), config.history.free, SPACE_FORM)
+    for name, camera in config.cameras.items():
+        if wrong := _wrong_source(camera.uri):
+            mistakes.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
+    for name, app in config.apps.items():
+        try:
+            parse_size(app.memory or "1GB")
+        except ValueError:
+            mistakes.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
+        for index, wanted in enumerate(app.cameras or ()):
+            path = ("apps", name, "cameras", index)
+            if wanted not in config.cameras:
+                known = nearest(wanted, config.cameras)
+                mistakes.add_value(path, wanted, f"the name of a [cameras.NAME] table; {known}")
+            elif wanted in (app.cameras or ())[:index]:
+                mistakes.add_value(path, wanted, "each camera once")
+    for index, backend in enumerate(config.node.backends):
+        if backend in config.node.backends[:index]:
+            mistakes.add_value(("node", "backends", index), backend, "each backend once")
+
+
+def _check_web(web: WebConfig, mistakes: Mistakes) -> None:
+    for key in ("remote", "monitoring"):
+        try:
+            parse_open_listen(getattr(web, key) or "0.0.0.0:0")
+        except UsageError:  # noqa: PERF203
+            mistakes.add_value(("web", key), getattr(web, key), OPEN_LISTEN_FORM)
+    for key, needed in (("certificate", "remote"), ("key", "certificate"), ("behind", "remote")):
+        if getattr(web, key) and not getattr(web, needed):
+            mistakes.add(("web", key), f"web.{key} needs web.{needed}: add that, or remove it")
+    if web.behind and web.certificate:
+        words = "web.certificate is not used with web.behind: give the certificate to the proxy"
+        mistakes.add(("web", "certificate"), words)
+
+
+def _check_results(results: ResultsConfig, mistakes: Mistakes) -> None:
+    try:
+        is_valid = results.max_size is None or parse_size(results.max_size) > 0
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        mistakes.add_value(("results", "max_size"), results.max_size, f"{SIZE_FORM}, above zero")
+    for key in ("max_size", "max_age", "backups") if results.out is None else ():
+        if getattr(results, key) is not None:
+            mistakes.add(
+                ("results", key), f"results.{key} needs results.out: add that, or remove it"
+            )
+    if results.backups is not None and not (results.max_size or results.max_age):
+        remedy = "add one of them, or remove it"
+        mistakes.add(("results", "backups"), f"results.backups needs max_size or max_age: {remedy}")
+
+
+def _wrong_source(uri: str) -> str:
+    from edgesdk.capture import parse_source
+
+    try:
+        parse_source(uri)
+    except EdgeError as error:
+        return str(error)
+    return ""

@@ -49,7 +49,7 @@ ALLOWED = {
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
     "node.diagnostics": RUNTIME | {"cluster", "integrations"},
-    "node.demo": RUNTIME | {"cluster", "node.host", "support.web"},
+    "node.demo": RUNTIME | {"cluster", "node.host", "node.web", "support.web"},
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
     | {"node.diagnostics", "node.web", "support.web"},

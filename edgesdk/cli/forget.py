@@ -47,8 +47,7 @@ def forget(
     Example:
       edgesdk forget door "yesterday 15:00" "yesterday 16:00" --dry-run
     """
-    from edgesdk.history.retention.deletion import forget_span
-    from edgesdk.history.retention.deletion_scope import folders_to_forget
+    from edgesdk.history.retention.deletion import folders_to_forget, forget_span
     from edgesdk.history.store.archive import Archive
     from edgesdk.history.store.location import history_root
     from edgesdk.history.store.spans import parse_span

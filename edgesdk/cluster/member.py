@@ -45,7 +45,7 @@ from edgesdk.cluster.discovery import (
 )
 from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
-from edgesdk.cluster.link_rate import LinkRate
+from edgesdk.cluster.interfaces import LinkRate
 from edgesdk.cluster.models.placer import ModelPlacer
 from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.offload.client import OffloadClient

@@ -117,7 +117,8 @@ class PastPage:
 
     def export(self) -> bytes:
         """Returns all annotations and their images as a ZIP archive in COCO format."""
-        from edgesdk.history.store.frame_annotations import export_coco, read_verdicts
+        from edgesdk.history.annotation_export import export_coco
+        from edgesdk.history.store.frame_annotations import read_verdicts
 
         archive = self._archive()
         with tempfile.TemporaryFile() as made:

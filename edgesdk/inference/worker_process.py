@@ -1,6 +1,7 @@
 """Calls functions in a child process, for runtimes that abort, hang or hold the GIL.
 
-:class:`Worker` is the parent's side and :func:`main` is the child's.
+:class:`Worker` is the parent's side and :func:`main` is the child's. They exchange pickles over a
+private socket pair.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ import contextlib
 import ctypes
 import importlib
 import os
+import pickle
 import re
 import select
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -21,8 +24,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from edgesdk.errors import Cancelled, DeviceLost, EdgeError, InferFailed, WorkerCrashed
-from edgesdk.inference import channel
 from edgesdk.inference.backend import Progress
 from edgesdk.inference.discovery import DEVICES, all_declared_devices
 
@@ -38,6 +42,7 @@ _START = (
     "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.inference.worker_process import main; main(int(sys.argv[1]))"
 )
+_COUNT = struct.Struct("=Q")
 
 
 class Line:
@@ -99,7 +104,7 @@ class Worker:
             start = os.fstat(self._output.fileno()).st_size
             try:
                 line.connection.settimeout(seconds)
-                channel.send(line.connection, (function, arguments))
+                send(line.connection, (function, arguments))
                 error, result = self._answer(line.connection, seconds, progress, cancel)
             except TimeoutError:
                 error = DeviceLost(f"{self._name} did not respond within {seconds:g} s")
@@ -123,7 +128,7 @@ class Worker:
         ours, theirs = socket.socketpair()
         # If the child has died, the first call on the line reports it.
         with theirs, self._main.lock, contextlib.suppress(OSError):
-            channel.send(self._main.connection, (_NEW_LINE, ()))
+            send(self._main.connection, (_NEW_LINE, ()))
             socket.send_fds(self._main.connection, [b"\0"], [theirs.fileno()])
         return Line(ours)
 
@@ -158,7 +163,7 @@ class Worker:
                         raise TimeoutError
                 if cancel.is_set():
                     raise Cancelled(f"{self._name} was cancelled")
-            kind, value = channel.receive(connection)
+            kind, value = receive(connection)
             if kind == "result":
                 return None, value
             if kind == "error":
@@ -237,7 +242,7 @@ def named(function: str) -> Callable[..., Any]:
 def report(fraction: float, description: str) -> None:
     """Sends progress to the caller of the function that runs on the main line."""
     assert _parent is not None
-    channel.send(_parent, ("progress", (fraction, description)))
+    send(_parent, ("progress", (fraction, description)))
 
 
 def main(descriptor: int) -> None:
@@ -260,13 +265,13 @@ def _exit_with_parent(descriptor: int) -> None:
 def _serve(connection: socket.socket) -> None:
     with connection, contextlib.suppress(EOFError, OSError):
         while True:
-            function, arguments = channel.receive(connection)
+            function, arguments = receive(connection)
             if function == _NEW_LINE:
                 for descriptor in socket.recv_fds(connection, 1, 1)[1]:
                     line = socket.socket(fileno=descriptor)
                     threading.Thread(target=_serve, args=(line,), daemon=True).start()
             else:
-                channel.send(connection, _outcome(function, arguments))
+                send(connection, _outcome(function, arguments))
 
 
 def _outcome(function: str, arguments: tuple[Any, ...]) -> tuple[str, Any]:
@@ -279,3 +284,32 @@ def _outcome(function: str, arguments: tuple[Any, ...]) -> tuple[str, Any]:
         error = InferFailed(f"{type(raised).__name__}: {raised}")
     ctypes.CDLL(None).fflush(None)  # a native library's log is buffered when it goes to a file
     return "error", (type(error), str(error), vars(error))
+
+
+def send(to: socket.socket, message: object) -> None:
+    """Sends *message*. Arrays are written from their own memory, without a copy into the pickle."""
+    buffers: list[pickle.PickleBuffer] = []
+    head = pickle.dumps(message, protocol=5, buffer_callback=buffers.append)
+    parts = [buffer.raw() for buffer in buffers]
+    index = pickle.dumps((head, [part.nbytes for part in parts]))
+    to.sendall(_COUNT.pack(len(index)) + index)
+    for part in parts:
+        if part.nbytes:
+            to.sendall(part)
+
+
+def receive(source: socket.socket) -> Any:
+    """Returns the next message. Raises EOFError if the other side has closed the socket."""
+    (size,) = _COUNT.unpack(_read(source, _COUNT.size))
+    head, sizes = pickle.loads(_read(source, size))  # noqa: S301 - from our own process
+    return pickle.loads(head, buffers=[_read(source, n) for n in sizes])  # noqa: S301
+
+
+def _read(source: socket.socket, size: int) -> memoryview:
+    whole = left = np.empty(size, np.uint8).data
+    while left.nbytes:
+        count = source.recv_into(left)
+        if not count:
+            raise EOFError
+        left = left[count:]
+    return whole

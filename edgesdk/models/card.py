@@ -47,7 +47,7 @@ from edgesdk.support.toml.places import KeyPath
 from edgesdk.support.toml.structs import Mistakes, dotted, read_struct
 
 if TYPE_CHECKING:
-    from edgesdk.models.drafting.file_facts import FileFacts
+    from edgesdk.models.file_facts import FileFacts
 
 _TASK_OF = {Classify: "classify", Embed: "embed", Raw: "raw"}
 
@@ -117,7 +117,7 @@ class ModelCard:
 
     def facts_of(self, variant: Variant) -> FileFacts:
         """Deprecated: use ``Session.describe``. Loads the variant's file to describe it."""
-        from edgesdk.models.drafting.file_facts import read_file_facts
+        from edgesdk.models.file_facts import read_file_facts
 
         deprecated.warn("ModelCard.facts_of")
         return read_file_facts(self.file_of(variant))

@@ -10,12 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from edgesdk.config import Config, load_config
+import msgspec
+
+from edgesdk.config import Config, OutboxConfig, load_config
 from edgesdk.errors import ConfigError, DamagedBundle, EdgeError, UsageError
 from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.history import chosen_cameras, history_of, with_cameras
 from edgesdk.node.member import member_of
-from edgesdk.node.results import ResultBuffer
 from edgesdk.node.web_listeners import WebListeners
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress, no_progress
@@ -23,6 +24,8 @@ from edgesdk.runtime.node_spec import Changes, state_directory
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.video_probe import VideoProbe
+from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink
+from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
@@ -383,3 +386,50 @@ def _source_of(config: str | Path | Config) -> Path | Config:
             f"the configuration is a {type(config).__name__}; expected a file's path or an "
             "edgesdk.config.Config"
         ) from None
+
+
+class ResultBuffer(Sink):
+    """A sink that is never started: records wait in its outbox, in memory, until :meth:`read` takes
+    them. Beyond *limits*, the oldest are discarded. Thread-safe.
+    """
+
+    def __init__(self, limits: OutboxConfig) -> None:
+        outbox = Outbox(OutboxLimits(records=limits.records, bytes=limits.megabytes << 20))
+        super().__init__("results()", _NoWriter(), outbox)
+        self._reading = threading.Lock()
+        self._warned = False
+
+    def read(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
+        """Yields each record once, oldest first, until none is left and *ended* returns true."""
+        while True:
+            entry = self._take()
+            # Take again: the last records may have arrived between the two calls.
+            if entry is None and ended() and (entry := self._take()) is None:
+                return
+            if entry is None:
+                self.outbox.wait(_POLL_S)
+            else:
+                yield msgspec.json.decode(entry.payload)
+
+    def _take(self) -> OutboxEntry | None:
+        with self._reading:
+            if not self._warned and (discarded := self.outbox.counts().discarded):
+                self._warned = True
+                log.warning(
+                    "results() is behind, and the %d oldest records were discarded; read faster, "
+                    "or raise records and megabytes in [outbox]",
+                    discarded,
+                )
+            # A full outbox may discard the entry meanwhile; it has then been counted as lost.
+            while entries := self.outbox.peek(1, 0):
+                if self.outbox.remove([entries[0].sequence]):
+                    return entries[0]
+        return None
+
+
+class _NoWriter(RecordWriter):
+    kind = "callback"  # like a callback's, these records do not outlive the process
+    target = "results()"
+
+    def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
+        return DeliveryReport()

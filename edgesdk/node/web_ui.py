@@ -16,8 +16,9 @@ from edgesdk.node.web.access import WebAccess
 from edgesdk.node.web.app import node_routes
 from edgesdk.node.web.monitoring import make_monitoring_app
 from edgesdk.node.web.preview import PreviewHub
+from edgesdk.node.web.server import PreviewServer, WebServer
 from edgesdk.runtime.node_spec import state_directory
-from edgesdk.support.web.server import HttpServer, PreviewServer, WebServer
+from edgesdk.support.web.server import HttpServer
 from edgesdk.support.web.tokens import TOKEN_FILE, ensure_token
 
 if TYPE_CHECKING:

@@ -6,8 +6,7 @@ import sys
 
 import pytest
 
-from edgesdk.cluster.interfaces import interface_bps
-from edgesdk.cluster.link_rate import LinkRate, RateSample, estimate_bps
+from edgesdk.cluster.interfaces import LinkRate, RateSample, estimate_bps, interface_bps
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import PATIENCE
 
@@ -15,7 +14,7 @@ MEGABIT = 1e6
 SENDER = """
 import socket, sys, threading, time
 from edgesdk.cluster.interfaces import interface_bps
-from edgesdk.cluster.link_rate import LinkRate
+from edgesdk.cluster.interfaces import LinkRate
 
 sock, rate = socket.create_connection((sys.argv[1], 7000)), LinkRate(1e8)
 for _ in range(20):

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from edgesdk.inference import host
-from edgesdk.inference.cgroups import cpu_limit, memory_limit
+from edgesdk.inference.host import cpu_limit, memory_limit
 
 V1 = {"cpu/cpu.cfs_quota_us": "50000", "cpu/cpu.cfs_period_us": "100000"}
 LAYOUTS = {

@@ -6,7 +6,7 @@ import socket
 import subprocess
 import sys
 
-from edgesdk.inference import channel
+from edgesdk.inference import worker_process
 
 MAIN = "import sys; from edgesdk.inference.worker_process import main; main(int(sys.argv[1]))"
 
@@ -18,7 +18,7 @@ def test_a_worker_exits_with_its_parent_even_during_a_call() -> None:
         worker = subprocess.Popen(command, pass_fds=[theirs.fileno()])
     try:
         with ours:  # a parent that is killed closes it too
-            channel.send(ours, ("time:sleep", (3600,)))
+            worker_process.send(ours, ("time:sleep", (3600,)))
         assert worker.wait(30) == 0
     finally:
         worker.kill()

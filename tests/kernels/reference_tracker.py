@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.class_groups import without_duplicates
+from edgesdk.graph.operators.bytetrack import without_duplicates
 from edgesdk.values import Detections
 from tests.kernels.reference_places import RestingPlaces
 

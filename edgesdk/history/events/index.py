@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,9 +27,16 @@ from edgesdk.history.events.cache import (
     save_cache,
     updated,
 )
-from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
+from edgesdk.history.events.result_columns import ResultLine, columns_of, decode_lines
 from edgesdk.history.events.result_worker import summarise_apart
-from edgesdk.history.events.summary import HIDDEN_US, Box, EventSummary, StoredEvent
+from edgesdk.history.events.summary import (
+    HIDDEN_FRAMES,
+    HIDDEN_US,
+    Box,
+    EventSummary,
+    StoredEvent,
+    summarise,
+)
 from edgesdk.history.store.archive import Archive
 
 HOUR_US = 3_600_000_000
@@ -47,6 +56,9 @@ _Text = Annotated[str, msgspec.Meta(max_length=1000)]
 _Time = Annotated[int, msgspec.Meta(ge=0, le=LATEST_US)]
 Position = tuple[_Time, _Text]
 """The start time and id of an event. Events are listed in descending order of these."""
+_BLOCK_BYTES, _MOST_BYTES = 32 << 10, 4 << 20
+_SCAN_BYTES = 1 << 20
+_UNESCAPED = re.compile(r"[a-z0-9 _-]+")
 
 
 class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -398,3 +410,60 @@ def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
         score=event.score,
         box=event.box,
     )
+
+
+def newest_us(files: ResultFiles) -> int:
+    """Returns the capture time of the newest JSON line of *files*; 0 if there is none."""
+    with suppress(OSError):
+        for block in _blocks_backwards(files):
+            if block:
+                return max(result.captured.utc_ns for result in block) // 1000
+    return 0
+
+
+def events_since(hours: Sequence[ResultFiles], since_us: int) -> list[StoredEvent] | None:
+    """Returns the events that begin from *since_us* on in an application's *hours*, which are
+    consecutive and newest first. Returns None if that needs packed results, or too many lines.
+    """
+    results: list[ResultLine] = []
+    # Enough earlier frames to recognise the tracks that only continue.
+    earlier, before_ns = 0, (since_us - HIDDEN_US) * 1000
+    try:
+        for files in hours:
+            if files.packed:
+                return None
+            for number, block in enumerate(_blocks_backwards(files)):
+                if number * _BLOCK_BYTES > _MOST_BYTES:
+                    return None
+                results += block
+                earlier += sum(one.captured.utc_ns < before_ns for one in block if one.outputs)
+                if earlier > HIDDEN_FRAMES:
+                    break
+            if earlier > HIDDEN_FRAMES:
+                break
+    except OSError:  # packed or deleted meanwhile
+        return None
+    return [one for one in summarise(columns_of(results)).events if one.start_us >= since_us]
+
+
+def may_mention(files: ResultFiles, offset: int, label: str) -> bool:
+    """Returns False if the JSON lines of *files* certainly lack the case-folded *label* from byte
+    *offset* on. This is far quicker than decoding them."""
+    if not _UNESCAPED.fullmatch(label):
+        return True
+    wanted = f'"{label}"'.encode()
+    with suppress(OSError), open(files.path(".jsonl"), "rb") as stream:
+        starts = range(offset, files.lines, _SCAN_BYTES)
+        parts = (os.pread(stream.fileno(), _SCAN_BYTES + len(wanted), at) for at in starts)
+        return any(wanted in part.lower() for part in parts)
+    return True
+
+
+def _blocks_backwards(files: ResultFiles) -> Iterator[list[ResultLine]]:
+    with open(files.path(".jsonl"), "rb") as stream:
+        rest = b""
+        for end in range(files.lines, 0, -_BLOCK_BYTES):
+            start = stream.seek(max(0, end - _BLOCK_BYTES))
+            lines = (stream.read(end - start) + rest).split(b"\n")
+            rest = lines.pop(0)[:_MOST_BYTES] if start else b""
+            yield list(decode_lines(lines))

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
@@ -15,7 +16,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import locked_folder, video_ms
 from edgesdk.capture.recording.recorder import FILE_SECONDS
-from edgesdk.errors import HistoryError
+from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.retention.housekeeping import log_deletion
 from edgesdk.history.sql.packing import forget_packed, packed_frames
 from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive, Hour
@@ -31,6 +32,10 @@ from edgesdk.history.store.hour_files import (
 from edgesdk.history.store.ownership import FolderMark, read_mark
 from edgesdk.history.store.values import FrameKey, delete_values, stored_frames
 from edgesdk.support.files import write_atomically
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.history.store.archive import Archive
 
 # A running node has stored a frame's values within this time of its capture.
 _IN_FLIGHT_NS = 2 * SECOND
@@ -251,3 +256,33 @@ def _captured_ns(line: bytes) -> int:
 
 def _annotated_ns(line: bytes) -> int:
     return msgspec.json.decode(line, type=Verdict).utc_ns
+
+
+def folders_to_forget(
+    archive: Archive, camera: str, settings: Config, *, any_owner: bool, as_node: bool
+) -> tuple[list[str], str]:
+    """Returns the folders to delete from, and a warning if others are left out. Raises UsageError.
+
+    as_node: *settings* identify the node. Otherwise the caller may be an administrator who owns
+    none of the folders.
+    """
+    from edgesdk.history.store.location import read_note
+    from edgesdk.history.store.ownership import read_owner_id
+    from edgesdk.runtime.node_spec import state_directory
+
+    found = folders_of(archive, camera)
+    if not found:
+        listed = ", ".join(archive.cameras()) or "none"
+        raise UsageError(
+            f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
+        )
+    note = None if as_node else read_note(settings)
+    owner = (note and note.owner) or read_owner_id(state_directory(settings.node))
+    others = {name: mark for name, mark in found.items() if mark and mark.owner != owner}
+    if any_owner or (len(found) == 1 and not as_node):
+        others = {}
+    named = ", ".join(f"{archive.root / name} ({mark.node})" for name, mark in others.items())
+    words = f"another node recorded {named}; --any-owner deletes there too"
+    if len(others) == len(found):
+        raise UsageError(words)
+    return [name for name in found if name not in others], words if others else ""

@@ -13,18 +13,15 @@ from typing import Any
 import numpy as np
 import tomlkit
 
-from edgesdk.errors import BackendUnavailable, CardError, EdgeError, ModelInvalid
+from edgesdk.errors import CardError, EdgeError
 from edgesdk.inference import (
-    Backend,
     IOSpec,
     ModelFile,
     Session,
     Tensors,
     TensorSpec,
-    discover,
-    open_session,
 )
-from edgesdk.inference.backend import first_device
+from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, open_model_file
 from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.input_range import (
     CAFFE,
@@ -39,8 +36,7 @@ from edgesdk.models.metadata import ExportedFacts, facts_of, metadata_beside
 from edgesdk.models.postprocess.outputs import real_values
 from edgesdk.models.signature import input_quantisation
 
-_COCO = Path(__file__).parent / "catalogue" / "coco.txt"  # "id name" on each line
-_EDGE_TPU = "_edgetpu.tflite"  # what edgetpu_compiler makes of ".tflite"
+_COCO = Path(__file__).parents[1] / "catalogue" / "coco.txt"  # "id name" on each line
 _PRECISIONS = {"fp32+int8": "int8"}
 
 
@@ -61,7 +57,7 @@ def write_draft(model: Path) -> tuple[Path, Draft]:
     An Edge TPU file and its CPU counterpart share one card. Raises CardError if the card exists or
     the directory is not writable.
     """
-    twin = model.with_name(model.name.replace(_EDGE_TPU, ".tflite"))
+    twin = model.with_name(model.name.replace(EDGE_TPU_SUFFIX, ".tflite"))
     model = twin if twin.exists() else model
     target = model.with_name(f"{model.stem}.card.toml")
     if target.exists():
@@ -89,61 +85,6 @@ def draft_card(path: Path) -> Draft:
         return _Drafting(file, backends, session).draft()
     finally:
         session.unload()
-
-
-def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
-    """The model in the first backend that loads it, and the names of all that read such files."""
-    with file.path.open("rb") as f:
-        if f.read(8) == b"version ":
-            raise ModelInvalid(f"{file.path} is a Git LFS pointer; run: git lfs pull")
-    able: list[Backend] = []
-    away, unfit = [], []
-    for entry in discover():
-        probe = entry.probe()
-        if entry.backend is None or not probe.available:
-            away.append(f"{entry.name} ({probe.detail})")
-        elif getattr(entry.backend, "runs_variants_of", ()):
-            continue  # it runs what another backend reads
-        elif support := entry.backend.supports(file, device := first_device(entry.backend)):
-            able.append(entry.backend)
-        elif device and file.path.suffix.lower() in getattr(entry.backend, "suffixes", ()):
-            unfit.append(support.reason)
-    if unfit and not able:
-        raise ModelInvalid("; ".join(unfit))
-    if not able:
-        name = file.path.name
-        text = (
-            f"{file.path}: neither a card (.toml, .json) nor a model that an installed backend "
-            "can read"
-        )
-        if file.path.suffix.lower() in (".hef", ".rknn"):
-            text += f"; not available: {', '.join(away)}"
-        else:
-            text += " (.onnx, .xml, .tflite, .pb); most frameworks can export ONNX"
-        if file.path.suffix.lower() in (".onnx", ".tflite", ".xml", ".pb"):
-            raise BackendUnavailable(
-                f"no installed backend reads {name}; see: edgesdk doctor", reason="package"
-            )
-        raise ModelInvalid(text)
-    errors: list[EdgeError] = []
-    for backend in able:
-        try:
-            session = open_session(backend, file)
-        except EdgeError as error:
-            errors.append(error)
-            continue
-        names = [b.name for b in able[len(errors) :] if not b.caps.exclusive_device]
-        own = backend.caps.exclusive_device  # compiled for its accelerator
-        if own or any(tensor.role for tensor in session.describe().outputs):
-            names = [backend.name]  # an operator of TFLite's own, which others do not translate
-        return session, names
-    if file.path.name.endswith(_EDGE_TPU) and "coral" not in [b.name for b in able]:
-        raise BackendUnavailable(
-            f"{file.path.name} is compiled for an Edge TPU, and none is available; see: edgesdk "
-            "doctor",
-            reason="library",
-        )
-    raise errors[0]
 
 
 class _Drafting:
@@ -206,7 +147,7 @@ class _Drafting:
 
     def _edge_tpu(self) -> list[str]:
         """The variant that edgetpu_compiler made of the file, where it lies beside it."""
-        twin = self._file.path.with_name(f"{self._file.path.stem}{_EDGE_TPU}")
+        twin = self._file.path.with_name(f"{self._file.path.stem}{EDGE_TPU_SUFFIX}")
         if self._file.path.suffix != ".tflite" or not twin.exists():
             return []
         return ["[[variants]]", f"file = {_toml(twin.name)}", 'backend = "coral"', ""]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from edgesdk.support.web.server import WebServer
+    from edgesdk.node.web.server import WebServer
 
 __all__ = ["WebServer"]
 
@@ -13,6 +13,6 @@ __all__ = ["WebServer"]
 def __getattr__(name: str) -> Any:
     if name != "WebServer":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from edgesdk.support.web.server import WebServer
+    from edgesdk.node.web.server import WebServer
 
     return WebServer

@@ -15,11 +15,10 @@ from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
 from edgesdk.errors import UsageError
-from edgesdk.node.web.access import CONNECTION_STATE, WebAccess
-from edgesdk.node.web.app import make_app
-from edgesdk.node.web.preview import PreviewHub
 from edgesdk.support.listen import parse_listen, parse_open_listen
-from edgesdk.support.snapshot import ClusterView, NodeView, PastView
+
+CONNECTION_STATE = "edgesdk.connection"
+"""Key in a scope's ``state`` of a dictionary that lives as long as the TCP connection."""
 
 _CONNECTIONS = 64
 _EXPOSED_CONNECTIONS = 128
@@ -142,42 +141,6 @@ class HttpServer:
 
     def _hang_up(self) -> None:
         """Ends streaming responses. Called in the event loop's thread."""
-
-
-class PreviewServer(HttpServer):
-    """Serves an application with live previews from *hub*, and ends them when it closes."""
-
-    def __init__(self, app: ASGIApp, listen: str, hub: PreviewHub, **options: Any) -> None:
-        super().__init__(app, listen, **options)
-        self._hub = hub
-
-    def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
-        super()._serve(server, listener)
-        self._hub.close()
-
-    def _hang_up(self) -> None:
-        self._hub.end()
-
-
-class WebServer(PreviewServer):
-    """Serves *view*, the recordings in *past* and the activity of *cluster* on *listen*.
-
-    *access* decides which clients are admitted. The default is this process's user and root.
-    Previews are rendered on demand from the latest frame, so they never block the node.
-    """
-
-    def __init__(
-        self,
-        view: NodeView,
-        listen: str,
-        past: PastView | None = None,
-        *,
-        access: WebAccess | None = None,
-        cluster: ClusterView | None = None,
-    ) -> None:
-        hub, host = PreviewHub(view), parse_listen(listen)[0]
-        app = make_app(view, hub, host, past, access=access, cluster=cluster)
-        super().__init__(app, listen, hub)
 
 
 class _BoundedListener(socket.socket):

@@ -9,7 +9,6 @@ import pytest
 
 from edgesdk.history.events import cache as event_cache
 from edgesdk.history.events import index as event_index
-from edgesdk.history.events import recent_results
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.sql.query import pack_hour
@@ -190,7 +189,7 @@ def test_a_first_page_from_the_last_minutes_equals_that_of_whole_hours(
     expected = events(tmp_path)
     monkeypatch.setattr(event_index, "_BACKLOG_BYTES", 0)
     monkeypatch.setattr(event_index, "_INLINE_BYTES", 0 if slow else 1 << 20)
-    monkeypatch.setattr(recent_results, "_BLOCK_BYTES", 500)
+    monkeypatch.setattr(event_index, "_BLOCK_BYTES", 500)
     with monkeypatch.context() as patch:
         patch.delattr(event_index.EventIndex, "_cached")
         assert events(tmp_path, limit=50 if slow else 5) == expected[-7 if slow else -5 :]

@@ -15,7 +15,7 @@ import pytest
 from numpy.typing import NDArray
 from onnx import helper
 
-from edgesdk.cluster.upload_copies import UploadCopies
+from edgesdk.cluster.detection_pool import UploadCopies
 from edgesdk.config import NodeConfig
 from edgesdk.errors import ModelInvalid
 from edgesdk.integrations.detection import Answer

@@ -16,8 +16,7 @@ import pytest
 
 from edgesdk.errors import UsageError
 from edgesdk.node.web import WebServer
-from edgesdk.node.web.access import WebAccess
-from edgesdk.node.web.local_user import user_of_connection
+from edgesdk.node.web.access import WebAccess, user_of_connection
 from edgesdk.support.web.tokens import ensure_token
 
 TOKEN = "a-token-of-the-test"

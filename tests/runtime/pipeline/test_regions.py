@@ -15,7 +15,7 @@ from edgesdk.history.replay.evaluation import evaluate
 from edgesdk.history.replay.runner import node_of_the_past
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.web_view import PastPage
-from edgesdk.integrations.tiles import TiledRequest
+from edgesdk.integrations.detection import TiledRequest
 from edgesdk.node.web.drawing import draw
 from edgesdk.runtime import Node
 from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request

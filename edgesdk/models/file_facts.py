@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from edgesdk.inference import ModelFile, TensorSpec
-from edgesdk.models.drafting.card_draft import open_model_file
+from edgesdk.models.bare_file import open_model_file
 from edgesdk.models.metadata import facts_of
 
 
