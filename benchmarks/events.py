@@ -36,8 +36,9 @@ from playwright.sync_api import Page, sync_playwright
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
-from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.support.records import CaptureTime, Provenance, ResultRecord, StageTimes, encode_line
+from edgesdk.support.time_units import HOUR, SECOND
 
 STEP_NS = SECOND // 5
 SEGMENT_FRAMES, VIDEO_FPS = 500, 25
@@ -86,21 +87,21 @@ def result_lines(start_ns: int, end_ns: int, label: str = "person") -> Iterator[
 
 
 def append_results(camera: Path, start_ns: int, end_ns: int, label: str = "person") -> None:
-    for hour_ns in range(start_ns - start_ns % HOUR_NS, end_ns, HOUR_NS):
+    for hour_ns in range(start_ns - start_ns % HOUR, end_ns, HOUR):
         folder = hour_folder(camera, hour_ns)
         folder.mkdir(parents=True, exist_ok=True)
-        span = max(start_ns, hour_ns), min(end_ns, hour_ns + HOUR_NS)
+        span = max(start_ns, hour_ns), min(end_ns, hour_ns + HOUR)
         with (folder / "people.jsonl").open("ab") as file:
             file.writelines(result_lines(*span, label))
 
 
 def write_packed_hours(camera: Path, first_ns: int, end_ns: int) -> None:
     """Packs the first hour, and writes the others by shifting its times, ids and counts."""
-    append_results(camera, first_ns, first_ns + HOUR_NS)
+    append_results(camera, first_ns, first_ns + HOUR)
     pack_hour(hour_folder(camera, first_ns))
     (template,) = hour_folder(camera, first_ns).glob("*.parquet")
-    for hours in range(1, (end_ns - first_ns) // HOUR_NS):
-        folder, tracks = hour_folder(camera, first_ns + hours * HOUR_NS), 180 * hours
+    for hours in range(1, (end_ns - first_ns) // HOUR):
+        folder, tracks = hour_folder(camera, first_ns + hours * HOUR), 180 * hours
         folder.mkdir(parents=True)
         duckdb.execute(
             f"""COPY (SELECT * REPLACE (
@@ -143,19 +144,19 @@ def link_video(camera: Path, segment: Path, hour_ns: int) -> None:
 
 
 def build(folder: Path, cameras: list[Path], days: int, end_ns: int) -> None:
-    packed_ns = end_ns - end_ns % HOUR_NS
-    first_ns = packed_ns - days * 24 * HOUR_NS
+    packed_ns = end_ns - end_ns % HOUR
+    first_ns = packed_ns - days * 24 * HOUR
     write_packed_hours(cameras[0], first_ns, packed_ns)
     append_results(cameras[0], packed_ns, end_ns)
     for camera in cameras[1:]:
         shutil.copytree(cameras[0], camera, copy_function=os.link)
     append_results(cameras[-1], first_ns - 60 * SECOND, first_ns - 30 * SECOND, "bicycle")
-    pack_hour(hour_folder(cameras[-1], first_ns - HOUR_NS))
+    pack_hour(hour_folder(cameras[-1], first_ns - HOUR))
     for codec in ("libx264", "libx265"):
         write_segment(folder / f"{codec}.mp4", codec)
     for camera in cameras:
         segment = folder / ("libx265.mp4" if camera == cameras[1] else "libx264.mp4")
-        for hour_ns in (packed_ns - HOUR_NS, packed_ns, packed_ns + HOUR_NS):
+        for hour_ns in (packed_ns - HOUR, packed_ns, packed_ns + HOUR):
             link_video(camera, segment, hour_ns)
     print(f"{len(cameras) * (end_ns - first_ns) // STEP_NS:,} results")
 
@@ -256,7 +257,7 @@ def main() -> None:
         with agent(folder, cameras) as url:
             if is_new:
                 # The cameras share this file, so it ends with its hour.
-                next_hour_ns = end_ns - end_ns % HOUR_NS + HOUR_NS
+                next_hour_ns = end_ns - end_ns % HOUR + HOUR
                 append_results(cameras[0], end_ns, min(end_ns + LATE_NS, next_hour_ns))
             measure(page, url, cameras)
 

@@ -19,11 +19,12 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from edgesdk.graph.identity.directory import SECOND, CameraIdentities, IdentityDirectory
+from edgesdk.graph.identity.directory import CameraIdentities, IdentityDirectory
 from edgesdk.graph.identity.travel import TravelTimes
 from edgesdk.inference import discover, open_session
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.codec import Codec
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Embedding
 
 FPS, SCENES, PEOPLE = 5, 20, 30

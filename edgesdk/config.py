@@ -34,12 +34,12 @@ from edgesdk.support.listen import (
     parse_member_listen,
     parse_open_listen,
 )
+from edgesdk.support.time_units import HOUR
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import KeyPath
 from edgesdk.support.toml.structs import Mistakes, nearest, read_struct
 
 log = logging.getLogger(__name__)
-_HOUR_NS = 3600 * 1_000_000_000
 
 
 class Duration(int):
@@ -547,7 +547,7 @@ def config_warnings(config: Config) -> Iterator[str]:
     for key, period in periods.items():
         if period is not None and config.history is None:
             yield f"{key} has no effect without a [history] table: nothing is recorded"
-        elif period is not None and period < _HOUR_NS:
+        elif period is not None and period < HOUR:
             yield (
                 f"{key} is {format_duration(period)}, a retention period of under an hour: "
                 '"m" means minutes, not months; for six months write "183d"'

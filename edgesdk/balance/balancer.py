@@ -35,7 +35,8 @@ from edgesdk.balance.placement import ModelPlacement
 from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.router import OffloadRouter
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
-from edgesdk.balance.settings import MS, SECOND, Settings
+from edgesdk.balance.settings import Settings
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
@@ -44,7 +45,7 @@ _JUST_NOW_NS = 3 * SECOND
 _MOSTLY = 0.6
 _SHARED_NS = 2 * SECOND
 """How long after a reservation for shared work this node's devices count as shared."""
-_STALL_NS = 20 * MS
+_STALL_NS = 20 * MILLISECOND
 """A timer that fires this late indicates that this node stalled."""
 
 

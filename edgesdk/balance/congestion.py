@@ -9,7 +9,8 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from edgesdk.balance.settings import SECOND, Settings
+from edgesdk.balance.settings import Settings
+from edgesdk.support.time_units import SECOND
 
 SAME_SITE, CROSS_SITE = 0, 1
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.balance.congestion import CongestionControl
 from edgesdk.balance.interface import Action, LocalScheduler, SendMessage, key_of
-from edgesdk.balance.settings import SECOND, Settings
+from edgesdk.balance.settings import Settings
+from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord

@@ -14,7 +14,8 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-SECOND = 1_000_000_000
+from edgesdk.support.time_units import SECOND
+
 PERIOD_NS = SECOND
 """Between two calls of :meth:`LadderPolicy.update`."""
 

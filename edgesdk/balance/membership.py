@@ -25,7 +25,7 @@ from edgesdk.balance.messages import (
     UnwatchMessage,
     WatchMessage,
 )
-from edgesdk.balance.settings import MS, SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _NEED_NS = 60 * SECOND
 """A model that had no groups for this long no longer needs holders in the view."""
@@ -51,7 +51,7 @@ class Membership:
     def start(self, now_ns: int) -> None:
         context, random = self._context, self._context.rng.random
         context.at(now_ns + int(context.settings.period_ns * random()), self._gossip)
-        context.at(now_ns + int(500 * MS * random()), self._renew_watches)
+        context.at(now_ns + int(500 * MILLISECOND * random()), self._renew_watches)
         context.at(now_ns + int(SECOND * (0.2 + 0.5 * random())), self._exchange_members)
 
     def add(self, number: int, site: int, address: bytes, now_ns: int) -> None:

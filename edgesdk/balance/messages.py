@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 from edgesdk.balance.ladder import Pressure
 from edgesdk.errors import MessageError
+from edgesdk.support.time_units import MICROSECOND, MILLISECOND
 
 KEYS_MAX = 64
 """The maximum number of models in a digest. A node with more lists only the first ones."""
 KEYS_IN_REPLY = 8
 """The maximum number of models in a reply. Replies are frequent, and few nodes hold more."""
 
-_MS = 1_000_000
 _HEAD = struct.Struct("!HHHHBBBBHHBHH")
 _PRESSURE = struct.Struct("!Be")
 _PRICE_MAX = 65504.0
@@ -68,7 +68,7 @@ def pack_digest(digest: Digest) -> bytes:
     head = _HEAD.pack(
         digest.incarnation,
         digest.sequence & 0xFFFF,
-        min(0xFFFF, digest.backlog_ns // _MS),
+        min(0xFFFF, digest.backlog_ns // MILLISECOND),
         digest.site,
         digest.service_class,
         min(255, digest.residents),
@@ -78,7 +78,7 @@ def pack_digest(digest: Digest) -> bytes:
         min(0xFFFF, int(digest.missed_rate * 16 + 0.5)),
         _byte(digest.served),
         digest.loading,
-        min(0xFFFF, digest.ready_ns // (10 * _MS)),
+        min(0xFFFF, digest.ready_ns // (10 * MILLISECOND)),
     )
     pressure = _NO_PRESSURE
     if digest.pressure is not None:
@@ -114,7 +114,7 @@ def unpack_digest(data: bytes, minor: int = 2) -> Digest:
     return Digest(
         incarnation,
         sequence,
-        backlog * _MS,
+        backlog * MILLISECOND,
         site,
         service_class,
         residents,
@@ -123,7 +123,7 @@ def unpack_digest(data: bytes, minor: int = 2) -> Digest:
         missed_rate / 16,
         served / 255,
         loading,
-        ready * 10 * _MS,
+        ready * 10 * MILLISECOND,
         struct.unpack_from(f"!{count}H", data, _HEAD.size),
         pressure,
     )
@@ -155,12 +155,11 @@ REFUSALS = {
 
 _OFFER, _ANSWER, _CANCEL, _STATE, _WATCH, _UNWATCH, _EXCHANGE = range(1, 8)
 
-_US = 1_000
 _U32 = 0xFFFFFFFF
 
 
 def _us(ns: int) -> int:
-    return 0 if ns <= 0 else min(_U32, ns // _US)
+    return 0 if ns <= 0 else min(_U32, ns // MICROSECOND)
 
 
 class Offer(NamedTuple):
@@ -346,7 +345,16 @@ def _read_offer(data: bytes) -> Offer:
         if len(data) < end:
             raise MessageError("malformed offer: the requested variant is missing")
         variant = int.from_bytes(data[_OFFER_HEAD.size : end], "big")
-    return Offer(number, model, variant, items, left * _US, arrive * _US, size * 1024, served / 255)
+    return Offer(
+        number,
+        model,
+        variant,
+        items,
+        left * MICROSECOND,
+        arrive * MICROSECOND,
+        size * 1024,
+        served / 255,
+    )
 
 
 def _read_answer(data: bytes) -> OfferReply:
@@ -365,8 +373,8 @@ def _read_answer(data: bytes) -> OfferReply:
         if len(token) < 16:
             raise MessageError("malformed reply: accepted without a token")
         if data[1] & 0xF:
-            wait = _WAIT.unpack_from(data, end + 16)[0] * _US
-    return OfferReply(number, verdict, ends * _US, cost * 100_000, token, digest, wait)
+            wait = _WAIT.unpack_from(data, end + 16)[0] * MICROSECOND
+    return OfferReply(number, verdict, ends * MICROSECOND, cost * 100_000, token, digest, wait)
 
 
 def _read_exchange(data: bytes) -> ExchangeMessage:

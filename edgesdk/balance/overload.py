@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import NEVER_NS, PeerRecord
-from edgesdk.balance.settings import MS
+from edgesdk.support.time_units import MILLISECOND
 
-_POLL_NS = 20 * MS  # a device that frees itself of other work is not announced
+_POLL_NS = 20 * MILLISECOND  # a device that frees itself of other work is not announced
 _SPARE_COSTS = 3  # of the group, of the next one, and for the time that it waits for its turn
 _REMEMBERED = 1024
 _NO_ROOM = 1 << 62

@@ -19,7 +19,7 @@ from edgesdk.balance.interface import EvictModel, LoadModel, key_of
 from edgesdk.balance.membership import Membership
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import Digest
-from edgesdk.balance.settings import SECOND
+from edgesdk.support.time_units import SECOND
 
 _GROUP = 4
 """Frames of a usual group, for comparing costs."""

@@ -16,7 +16,7 @@ from edgesdk.balance.interface import FrameGroup, key_of
 from edgesdk.balance.membership import Membership
 from edgesdk.balance.membership_peers import NEVER_NS, PeerRecord
 from edgesdk.balance.messages import Offer, OfferReply
-from edgesdk.balance.settings import MS, SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 
 class _Pace(NamedTuple):
@@ -28,7 +28,7 @@ class _Pace(NamedTuple):
 
 # Interactive groups go to the peer that seems fastest, so they depend on every estimate. Others
 # go to random peers, and an estimate matters only if it rules a peer out.
-_INTERACTIVE = _Pace(50 * MS, 250 * MS)
+_INTERACTIVE = _Pace(50 * MILLISECOND, 250 * MILLISECOND)
 _OTHERS = _Pace(SECOND, 10 * SECOND)
 _BUDGET = 0.6
 

@@ -26,7 +26,7 @@ from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
 from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
-from edgesdk.balance.settings import MS, SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _CLIENTS_MAX = 1024
 _AHEAD = 1.1
@@ -395,7 +395,7 @@ class OffloadRouter:
             return
         wait = min(settings.defer_ns, (group.deadline_ns - now_ns) // 6)
         ample = group.interactive or self._context.budget_used(now_ns) < 1.0
-        if pending.deferrals < (settings.deferrals if ample else 1) and wait > MS:
+        if pending.deferrals < (settings.deferrals if ample else 1) and wait > MILLISECOND:
             pending.deferrals += 1
             pending.at(self._context, now_ns + wait, self._retry)
         else:

@@ -19,7 +19,8 @@ from edgesdk.balance.context import BalancerContext, DecayingRate
 from edgesdk.balance.interface import FrameGroup, Reach, RunLocally, fits_buffer, key_of
 from edgesdk.balance.membership import Membership
 from edgesdk.balance.membership_peers import PeerRecord
-from edgesdk.balance.settings import SECOND, Settings
+from edgesdk.balance.settings import Settings
+from edgesdk.support.time_units import SECOND
 
 _FRESH_NS = 10 * SECOND
 _MISSED_REPORTS = 6

@@ -9,7 +9,7 @@ from edgesdk.balance.interface import CancelGroup, FrameGroup, SendGroup
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import CancelOffer
 from edgesdk.balance.router_queue import PendingGroup, SentOffer
-from edgesdk.balance.settings import MS, SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 STALL_FORGIVEN = -1
 """Replaces a stall count once a timeout has been extended, so that it is not extended again."""
@@ -63,7 +63,9 @@ class InFlightGroups:
         self.count += 1
         context.record_place(group.model, group.items, offloaded=True)
         context.actions.append(SendGroup(group, peer.number, sent.token, arrive_by, sent.ends_ns))
-        patience = peer.latency_ns + max(20 * MS, 3 * (peer.srtt_ns or 2 * peer.latency_ns))
+        patience = peer.latency_ns + max(
+            20 * MILLISECOND, 3 * (peer.srtt_ns or 2 * peer.latency_ns)
+        )
         pending.at(context, sent.ends_ns + patience, self._on_overdue)
         if group.interactive:
             pending.at(context, pending.ends_ns + patience, self._on_late)
@@ -160,7 +162,7 @@ class InFlightGroups:
             return
         if pending.stalls not in (STALL_FORGIVEN, context.stalls):
             pending.stalls = STALL_FORGIVEN
-            pending.at(context, now_ns + max(20 * MS, 3 * peer.srtt_ns), self._on_overdue)
+            pending.at(context, now_ns + max(20 * MILLISECOND, 3 * peer.srtt_ns), self._on_overdue)
             return
         # If the peer is reliable, the link must be slow. An unreliable peer is no evidence of
         # congestion, and must not throttle offloading to other peers.

@@ -11,7 +11,7 @@ from edgesdk.balance.congestion import LinkClass
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import PeerRecord
-from edgesdk.balance.settings import MS, SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 
 @dataclass(eq=False, slots=True)
@@ -211,7 +211,9 @@ class SendQueue:
         """Sets the one timer that calls :meth:`drain` when the link should have room."""
         settings, congestion = self._context.settings, self._context.congestion
         if congestion.is_full(now_ns):
-            when = max(now_ns + MS, congestion.busy_ns + congestion.pending_ns - settings.queue_ns)
+            when = max(
+                now_ns + MILLISECOND, congestion.busy_ns + congestion.pending_ns - settings.queue_ns
+            )
         else:
             when = now_ns + settings.defer_ns // 4
         if not now_ns < self._due_ns <= when:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-MS = 1_000_000
-SECOND = 1_000_000_000
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 
 @dataclass(slots=True)
@@ -32,7 +31,7 @@ class Settings:
     # Routing.
     headroom: float = 0.3
     """The fraction of its remaining time that a local group must leave free for later groups."""
-    ample_ns: int = 800 * MS
+    ample_ns: int = 800 * MILLISECOND
     """Time left that counts as ample; with less, headroom shrinks in proportion."""
     busy_headroom: float = 1.0
     """Extra headroom per unit of utilisation above 0.8, so that a busy node keeps its capacity for
@@ -49,7 +48,7 @@ class Settings:
     rounds: int = 4
     deferrals: int = 4
     """How many times a group that fits nowhere is deferred and retried."""
-    defer_ns: int = 80 * MS
+    defer_ns: int = 80 * MILLISECOND
     backlog_weight: float = 0.6
     """Share of a peer's estimated backlog that counts against asking it once the control budget is
     used up; less before."""
@@ -59,16 +58,16 @@ class Settings:
     """
     budget_per_group: float = 210.0
     """Raises the budget of a node with many groups to this many bytes for each: two offers."""
-    backoff_ns: int = 600 * MS
+    backoff_ns: int = 600 * MILLISECOND
     """How long a peer that rejected a model is offered no more groups than it had then, when the
     control budget is exhausted; shorter otherwise. With 1,000 nodes it saves the busiest node 900
     bytes per second.
     """
     overhead: int = 76
     """Bytes around a message: its length, the TLS record, TCP and IP."""
-    least_slack_ns: int = 20 * MS
+    least_slack_ns: int = 20 * MILLISECOND
     """Least slack that counts in a peer's weight."""
-    silence_ns: int = 20 * MS
+    silence_ns: int = 20 * MILLISECOND
     """The minimum time that a peer has to reply to an offer."""
     end_tightening: float = 0.5
     """How far the promised end of a reservation is moved from the deadline towards the expected
@@ -78,28 +77,28 @@ class Settings:
     # Links.
     nic_bps: float = 1e8
     """The rate of this node's link in bits per second, until the caller sets the real one."""
-    latency_ns: int = 1 * MS
+    latency_ns: int = 1 * MILLISECOND
     """One way, until it is measured."""
     window: float = 8.0
     """Groups in flight to a class of links, at the start."""
     window_max: float = 64.0
     """It grows further only while half of it is in use."""
     window_min: float = 0.05
-    pace_ns: int = 10 * MS
+    pace_ns: int = 10 * MILLISECOND
     """A window below 1 lets one group pass in each ``pace_ns / window``, in the mean."""
     shrink: float = 0.7
     grow: float = 0.5
     excess: float = 0.05
     """Share of the deadline that a delivery may be late before its link counts as congested."""
-    least_excess_ns: int = 20 * MS
+    least_excess_ns: int = 20 * MILLISECOND
     """Delay that never counts as congestion, however short the deadline."""
-    queue_ns: int = 60 * MS
+    queue_ns: int = 60 * MILLISECOND
     """From this length of the own transmit queue on, groups wait for their application's turn."""
-    margin_ns: int = 3 * MS
+    margin_ns: int = 3 * MILLISECOND
     """Added to the expected arrival of data in an offer."""
-    grace_ns: int = 100 * MS
+    grace_ns: int = 100 * MILLISECOND
     """How long a reservation is kept after its data was due."""
-    displaced_ns: int = 30 * MS
+    displaced_ns: int = 30 * MILLISECOND
     """How much later a peer's data may arrive because others were admitted after it. 0 is hardly
     worse; without a limit goodput over interfaces of 10 Mb/s is 8 points lower."""
 

@@ -1,13 +1,13 @@
-"""Capture timestamps, pacing and reconnect backoff. Pure: time and randomness are passed in."""
+"""Capture timestamps and pacing. Pure: time is passed in."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 
-__all__ = ["ArrivalClock", "Backoff", "MediaTime", "Pace", "PacketClock"]
+from edgesdk.support.time_units import SECOND
 
-SECOND = 1_000_000_000
+__all__ = ["ArrivalClock", "MediaTime", "Pace", "PacketClock"]
+
 
 # The minimum delay is tracked over this number of time windows, each of this length.
 SPANS = 4
@@ -206,34 +206,3 @@ class MediaTime:
             self._ahead = step - due
         self._time += step
         return self._time
-
-
-class Backoff:
-    """Doubles from *first* to *cap* seconds, each time shortened at random by up to *jitter*.
-
-    The jitter keeps fifty cameras behind one switch from coming back in the same instant.
-    """
-
-    def __init__(
-        self,
-        random: Callable[[], float],
-        *,
-        first: float = 0.25,
-        cap: float = 15.0,
-        jitter: float = 0.3,
-    ) -> None:
-        self._random = random
-        self._first = first
-        self._cap = cap
-        self._jitter = jitter
-        self.failures = 0
-
-    def next(self) -> float:
-        """Returns the seconds to wait after one more failure."""
-        wait = min(self._cap, self._first * 2.0 ** min(self.failures, 30))
-        self.failures += 1
-        return wait * (1.0 - self._jitter * self._random())
-
-    def reset(self) -> None:
-        """Starts again from the shortest wait, because the source works."""
-        self.failures = 0

@@ -22,14 +22,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from edgesdk.support.child import python_command
+
 __all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
 
 _NAME_BYTES = 64
 _PR_SET_PDEATHSIG = 1
-# `-m` would put the working directory first in the path, where an edgesdk checkout or another file
-# could shadow a module.
 _START = (
-    "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.capture.fork_server import serve; serve();"
     "from edgesdk.capture.worker import main; sys.exit(main())"
 )
@@ -56,7 +55,7 @@ class ForkServer:
         title: str = "capture worker",
         environment: Mapping[str, str] = _ONE_THREAD,
     ) -> None:
-        self._command = [sys.executable, "-c", program, title.ljust(_NAME_BYTES)]
+        self._command = python_command(program, title.ljust(_NAME_BYTES))
         self._environment = environment
         self._lock = threading.RLock()
         self._process: subprocess.Popen[bytes] | None = None

@@ -20,10 +20,10 @@ from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import CaptureError, RingBusy, RingError
+from edgesdk.support.time_units import SECOND
 
 __all__ = ["Publisher"]
 
-SECOND = 1_000_000_000
 # Frames that are not published update the status only this often.
 _TELL_NS = SECOND // 8
 # Frames over which the rate is measured, and the time that they may span.

@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.capture.clock import Backoff
 from edgesdk.capture.demand import FrameDemand, Rate, private_ring
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.ring_monitor import RingMonitor
@@ -24,6 +23,7 @@ from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
 from edgesdk.capture.worker_process import WorkerProcess
 from edgesdk.core.ring import RingReader, unlink
 from edgesdk.errors import RingError, UsageError
+from edgesdk.support.backoff import Backoff
 
 __all__ = ["CaptureSupervisor"]
 

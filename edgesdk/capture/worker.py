@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.capture.clock import Backoff, MediaTime
+from edgesdk.capture.clock import MediaTime
 from edgesdk.capture.frames import CameraRefusal, DecodedPicture, Reader, Silent
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
@@ -30,10 +30,11 @@ from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError
+from edgesdk.support.backoff import Backoff
 from edgesdk.support.redaction import split_url
+from edgesdk.support.time_units import SECOND
 
 CONFIG_BYTES_MAX = 1 << 20
-SECOND = 1_000_000_000
 _PR_SET_PDEATHSIG = 1
 # A connection that lasts this long counts as stable.
 STABLE_SECONDS = 5.0

@@ -14,10 +14,10 @@ import msgspec
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.frames import Reader
 from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
+from edgesdk.support.time_units import SECOND
 
 __all__ = ["WorkerControl", "WorkerStopped"]
 
-SECOND = 1_000_000_000
 HEARTBEAT = 0.5
 # The grace period for a stopping worker that is inside a library call.
 STOP_GRACE = 0.3

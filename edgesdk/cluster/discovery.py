@@ -39,7 +39,6 @@ _MAX_PENDING = 256
 _LOOK_SECONDS = 1.0
 _REMIND_LOOKS = 15
 
-_SECOND = 1_000_000_000
 
 Address = tuple[str, int]
 Network = ipaddress.IPv4Interface

@@ -19,8 +19,9 @@ from msgspec import Meta
 
 from edgesdk.cluster.transport.endpoint import Caller, Peer
 from edgesdk.errors import EdgeError, WireError
-from edgesdk.graph.identity.directory import SECOND, Person
+from edgesdk.graph.identity.directory import Person
 from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
 

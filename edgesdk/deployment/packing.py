@@ -7,10 +7,7 @@ import, and may crash without harm.
 from __future__ import annotations
 
 import hashlib
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
+import os
 from typing import Any
 
 import msgspec
@@ -18,13 +15,9 @@ import msgspec
 from edgesdk.errors import EdgeError, ProgramError
 from edgesdk.graph import Application, load_application
 from edgesdk.runtime.programs import PackedProgram, pack_program
+from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
 _TIMEOUT_S = 300.0
-# `-m` would put the working directory first in the path.
-_COMMAND = (
-    "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.deployment.packing import main; main()"
-)
 
 
 class PackedApplication(msgspec.Struct, frozen=True):
@@ -38,27 +31,18 @@ class PackedApplication(msgspec.Struct, frozen=True):
 
 def pack_application(address: str) -> PackedApplication:
     """Loads the application at *address*, builds its graph and packs it. Raises ProgramError."""
-    with tempfile.NamedTemporaryFile() as file:
-        try:
-            done = subprocess.run(
-                [sys.executable, "-B", "-c", _COMMAND, address, file.name],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                timeout=_TIMEOUT_S,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            raise ProgramError(f"{address}: importing it took over {_TIMEOUT_S:g} s") from None
-        data = file.read()
-    if not data:
-        last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise ProgramError(
-            f"{address}: importing it ended the process with code {done.returncode} {last}".strip()
-        )
-    found: PackedApplication | str = msgspec.msgpack.decode(data, type=PackedApplication | str)
-    if isinstance(found, str):
-        raise ProgramError(found)
-    return found
+    try:
+        child = Child(f"{__name__}:_reply", {"PYTHONDONTWRITEBYTECODE": "1"})
+        reply = child.call(os.fsencode(address), _TIMEOUT_S)
+    except ChildTimeout:
+        raise ProgramError(f"{address}: importing it took over {_TIMEOUT_S:g} s") from None
+    except ChildFailure as failure:
+        ending = f"code {failure.exit_code} {failure.last_error}".strip()
+        raise ProgramError(f"{address}: importing it ended the process with {ending}") from None
+    packed: PackedApplication | str = msgspec.msgpack.decode(reply, type=PackedApplication | str)
+    if isinstance(packed, str):
+        raise ProgramError(packed)
+    return packed
 
 
 def _pack(address: str) -> PackedApplication:
@@ -76,12 +60,9 @@ def _attribute(app: Application[Any]) -> str:
     return next((name for name, value in names if value is app), app.function.__name__)
 
 
-def main() -> None:
-    """Packs the application that the command line names, into the file that it names."""
-    address, file = sys.argv[1:]
-    found: PackedApplication | str
+def _reply(address: bytes) -> bytes:
+    """Returns the packed application, or the whole message of its error."""
     try:
-        found = _pack(address)
+        return msgspec.msgpack.encode(_pack(os.fsdecode(address)))
     except EdgeError as error:
-        found = str(error)
-    Path(file).write_bytes(msgspec.msgpack.encode(found))
+        return msgspec.msgpack.encode(str(error))

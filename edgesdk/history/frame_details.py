@@ -17,7 +17,7 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.events.summary import Box
 from edgesdk.history.replay.diagnosis import Finding, explain
 from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate, evaluate_all
-from edgesdk.history.store.archive import SECOND, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, read_verdicts
 from edgesdk.history.video.frames import jpeg_of, pixels_of
 from edgesdk.history.video.overlay import (
@@ -27,6 +27,7 @@ from edgesdk.history.video.overlay import (
     results_between,
     stored_overlay,
 )
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
 # Trackers need the frames before the requested one.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
-import subprocess
-import sys
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,7 +22,7 @@ from edgesdk.history.events.result_worker import CacheRefresher
 from edgesdk.history.packer import BackgroundPacker
 from edgesdk.history.results import HistorySink
 from edgesdk.history.retention.housekeeping import Housekeeper
-from edgesdk.history.store.archive import HOUR_NS, Archive, Hour
+from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.location import HistoryNote, leave_note, read_note
 from edgesdk.history.store.ownership import (
@@ -36,10 +35,12 @@ from edgesdk.history.store.ownership import (
 )
 from edgesdk.history.store.values import ValueWriter
 from edgesdk.runtime.node_spec import node_name, state_directory
+from edgesdk.support.child import Child
 from edgesdk.support.durations import DiskSpace, parse_space
 from edgesdk.support.files import is_disk_full
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import mark_folder
+from edgesdk.support.time_units import HOUR
 
 log = logging.getLogger(__name__)
 
@@ -49,11 +50,6 @@ _TEND_SECONDS, _SWEEP_SECONDS = 10.0, 300.0
 _DISK_SECONDS, _CLOSE_SECONDS = 8.0, 1.0
 # The delay before the first idle work, and its interval.
 _FIRST_SECONDS, _WORK_SECONDS = 600.0, 3600.0
-# `-m` would put the working directory first in the path.
-_IDLE_WORK = (
-    "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.history.tuning.idle_work import main; main()"
-)
 
 
 class LiveHistory(BlankHistory):
@@ -92,7 +88,7 @@ class LiveHistory(BlankHistory):
         self._recorded: Mapping[str, str] = {}
         self._asking: threading.Thread | None = None
         self._packer = BackgroundPacker(clock)
-        self._working: subprocess.Popen[bytes] | None = None
+        self._working: Child | None = None
         self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
         self._changed, self._closed = threading.Event(), False
@@ -214,9 +210,7 @@ class LiveHistory(BlankHistory):
         self._refresher.close()
         self._packer.close()
         if self._working is not None:
-            self._working.kill()
-            with suppress(subprocess.TimeoutExpired):
-                self._working.wait(0.2)
+            self._working.kill(wait_s=0.2)
 
     def _follows(self, config: Config) -> bool:
         """Returns whether *config* is about this folder; another one needs a restart."""
@@ -290,15 +284,15 @@ class LiveHistory(BlankHistory):
         if self._closed:
             return
         newest = sorted(hours, key=lambda hour: -hour.begins_ns)
-        ended_ns = time.time_ns() - HOUR_NS - _LATE_NS
+        ended_ns = time.time_ns() - HOUR - _LATE_NS
         self._packer.start([hour.folder for hour in newest if hour.begins_ns < ended_ns])
         self._refresher.start([str(hour.folder) for hour in newest])
-        ended = self._working is None or self._working.poll() is not None
+        ended = self._working is None or not self._working.is_running
         if ended and self._recorded and self._clock() > self._work_at:
             self._work_at = self._clock() + _WORK_SECONDS
             self._working = self._work()
 
-    def _work(self) -> subprocess.Popen[bytes]:
+    def _work(self) -> Child:
         """Starts :mod:`edgesdk.history.tuning.idle_work`, without any camera URI."""
         # A folder with another name than its camera's is left out: that name is another node's.
         cameras = [name for name, folder in self._recorded.items() if Path(folder).name == name]
@@ -316,8 +310,9 @@ class LiveHistory(BlankHistory):
                 for name, app in self._config.apps.items()
             },
         )
-        words = [str(self.root), msgspec.json.encode(said).decode()]
-        return subprocess.Popen([sys.executable, "-c", _IDLE_WORK, *words])
+        child = Child("edgesdk.history.tuning.idle_work:run", priority="idle", share_stderr=True)
+        child.start(os.fsencode(self.root) + b"\0" + msgspec.json.encode(said))
+        return child
 
 
 @contextmanager

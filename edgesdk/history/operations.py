@@ -17,7 +17,8 @@ from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.events.index import MOST_EVENTS, EventIndex, EventQuery, EventRow, Position
 from edgesdk.history.events.summary import PEAK_US, Box, highest
 from edgesdk.history.frame_details import FrameDetails
-from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive
+from edgesdk.history.store.archive import Archive
+from edgesdk.support.time_units import HOUR, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
@@ -133,7 +134,7 @@ class HistoryOperations:
         groups: dict[tuple[str, int], list[EventRow]] = {}
         for event in found.events:
             event.title = titles[event.camera]
-            groups.setdefault((event.camera, event.best_us * 1000 // HOUR_NS), []).append(event)
+            groups.setdefault((event.camera, event.best_us * 1000 // HOUR), []).append(event)
         for (camera, _), events in groups.items():
             times = np.array([event.best_us * 1000 for event in events])
             span = int(times.min()) - SECOND, int(times.max()) + SECOND

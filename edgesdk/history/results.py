@@ -9,11 +9,12 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.capture.recording.files import hour_folder, locked_folder
+from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, SinkError
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
+from edgesdk.support.locks import locked_folder
 from edgesdk.support.records import ResultRecord, encode, map_pictures
 
 

@@ -6,17 +6,17 @@ blob's SHA-256 is part of its name and is verified on every read.
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import re
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from edgesdk.errors import ModelError
 from edgesdk.inference.model_file import sha256_of
+from edgesdk.support.locks import locked_file
 
 __all__ = ["ArtifactCache"]
 
@@ -121,11 +121,8 @@ class ArtifactCache:
                 path.unlink(missing_ok=True)
                 excess -= size
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        with (self.folder / ".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            yield
+    def _locked(self) -> AbstractContextManager[None]:
+        return locked_file(self.folder / ".lock", mode=0o666)
 
 
 def _check(key: str) -> None:

@@ -17,7 +17,6 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -29,6 +28,7 @@ import numpy as np
 from edgesdk.errors import Cancelled, DeviceLost, EdgeError, InferFailed, WorkerCrashed
 from edgesdk.inference.backend import Progress
 from edgesdk.inference.discovery import DEVICES, all_declared_devices
+from edgesdk.support.child import python_command
 
 Explain = Callable[[EdgeError, str], EdgeError]
 """Returns the error to raise for a failed call, given the child's output during that call."""
@@ -37,11 +37,7 @@ _OUTPUT_BYTES = 4000
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _CANCEL_POLL_S = 0.1
 _NEW_LINE = "new line"
-# `-m` would put the working directory first in the path.
-_START = (
-    "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.inference.worker_process import main; main(int(sys.argv[1]))"
-)
+_START = "from edgesdk.inference.worker_process import main; main(int(sys.argv[1]))"
 _COUNT = struct.Struct("=Q")
 
 
@@ -68,7 +64,7 @@ class Worker:
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the child
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-u", "-c", _START, str(theirs.fileno())],
+                python_command(_START, str(theirs.fileno()), unbuffered=True),
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=self._output,

@@ -12,6 +12,7 @@ from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.detection import DetectionService
 from edgesdk.integrations.pool.monitor import AskBoxes, PoolMonitor
 from edgesdk.runtime.node_spec import state_directory
+from edgesdk.support.backoff import Backoff
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -101,7 +102,7 @@ class IntegrationServers:
         No outputs are stored for clients, so a fallback can serve until the preferred model
         arrives.
         """
-        pause = 5.0
+        backoff = Backoff(first=5.0, cap=300.0)
         while True:
             try:
                 obtained = self._node.registry.obtain(self._config.model)
@@ -122,9 +123,8 @@ class IntegrationServers:
                     log.warning("%s", why)
                 self._why_none = why
                 self.detection.no_default = why if self._default is None else ""
-            if self._closed.wait(pause):
+            if self._closed.wait(backoff.next()):
                 return
-            pause = min(2 * pause, 300.0)
 
 
 def _serve_http(app: ASGIApp, listen: str) -> Any:

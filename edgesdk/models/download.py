@@ -7,7 +7,6 @@ archives are treated as data: nothing in them is built, installed or run.
 
 from __future__ import annotations
 
-import fcntl
 import gzip
 import hashlib
 import io
@@ -21,7 +20,7 @@ import tarfile
 import tempfile
 import zipfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -40,6 +39,7 @@ from edgesdk.inference.model_file import fingerprint, sha256_of
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.remote import MIRROR_VARIABLE, TIMEOUT_S, mirrored, transfer, url_of
 from edgesdk.models.remote import Progress as Progress
+from edgesdk.support.locks import locked_file
 from edgesdk.support.redaction import redact
 
 MAX_UNPACKED = 1 << 30
@@ -203,13 +203,12 @@ def _fetch_package(
 @contextmanager
 def locked(folder: Path, name: str) -> Iterator[None]:
     """Holds the inter-process lock ``NAME.lock`` in *folder*. Raises ModelError."""
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        lock = (folder / f"{name}.lock").open("w")
-    except OSError as e:
-        raise storage_error(e, folder) from None
-    with lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with ExitStack() as held:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            held.enter_context(locked_file(folder / f"{name}.lock", mode=0o666))
+        except OSError as error:
+            raise storage_error(error, folder) from None
         yield
 
 

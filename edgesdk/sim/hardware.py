@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
+from edgesdk.support.time_units import MILLISECOND
+
 BATCH = 8
 """Frames of the largest batch."""
-_MS = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +51,8 @@ def _models() -> tuple[ModelSpec, ...]:
     # The second six are copies that no camera uses before a demand shift.
     return tuple(
         ModelSpec(
-            base * _MS,
-            load * 1000 * _MS,
+            base * MILLISECOND,
+            load * 1000 * MILLISECOND,
             popular,
             base >= 25,
             int.from_bytes(blake2b(b"reference model %d" % index, digest_size=8).digest(), "big"),

@@ -23,6 +23,7 @@ from typing import Any
 from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxCounts, OutboxEntry, OutboxLimits
 from edgesdk.support import deprecated
+from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.records import ResultRecord, SinkState, SinkStats, encode, record_id
 from edgesdk.support.redaction import redact, redact_url
 
@@ -271,7 +272,7 @@ class Sink:
         if self._closing.is_set():
             return
         self._tell(str(away), log=failures == 1)
-        pause = min(self._writer.longest_pause_s, _BACKOFF_FIRST_S * 2.0 ** min(failures - 1, 20))
+        pause = backoff_delay(failures, _BACKOFF_FIRST_S, self._writer.longest_pause_s)
         pause *= random.uniform(0.8, 1.2)  # noqa: S311  # spreads the nodes, hides nothing
         self._try_now.wait(max(pause, away.retry_after))
         self._try_now.clear()

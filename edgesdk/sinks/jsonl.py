@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import logging
 import math
@@ -26,6 +25,7 @@ from edgesdk.errors import SinkError
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.sinks.rotation import Rotation, delete_oldest, rotate, rotated_files
+from edgesdk.support.locks import lock_descriptor
 from edgesdk.support.records import CaptureTime, ResultRecord, encode, map_pictures
 
 log = logging.getLogger(__name__)
@@ -224,7 +224,7 @@ class LineFile(RecordWriter):
 
     def _lock(self, file: int) -> None:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_descriptor(file, wait=False)
         except BlockingIOError:
             raise SinkError(
                 f"another sink or process is writing to {self._path}; choose another file"

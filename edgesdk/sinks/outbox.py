@@ -8,7 +8,6 @@ file. While the disk fails, records are buffered in memory and delivered from th
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import os
@@ -24,6 +23,7 @@ from typing import Any
 
 from edgesdk.errors import SinkError
 from edgesdk.support.files import is_disk_full
+from edgesdk.support.locks import lock_descriptor
 from edgesdk.support.redaction import redact
 from edgesdk.support.stores import check_database
 
@@ -498,7 +498,7 @@ def _lock(path: Path) -> int:
             "directory for the node"
         ) from None
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_descriptor(descriptor, wait=False)
     except OSError:
         os.close(descriptor)
         raise SinkError(

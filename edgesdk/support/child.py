@@ -1,4 +1,4 @@
-"""Calls a function in a new Python process, whose reply has a pipe of its own.
+"""Starts Python subprocesses, and calls a function in one through a private channel.
 
 Libraries, ``sitecustomize`` and users' code all write to standard output, so it carries no reply.
 """
@@ -7,90 +7,234 @@ from __future__ import annotations
 
 import importlib
 import os
+import socket
+import struct
 import subprocess
 import sys
-import threading
+import time
 from collections.abc import Mapping
+from contextlib import suppress
+from typing import Literal
 
 from edgesdk.errors import EdgeError
+from edgesdk.support.files import memory_file
 
-# `-m` would put the working directory first in the path.
-_PROGRAM = (
-    "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.support.child import main; main()"
-)
+MAX_REPLY_BYTES = 1 << 30
+
+_LENGTH = struct.Struct("<Q")
+_ERROR_TAIL_BYTES = 4096
+_EXIT_S = 5.0
+_LOW_NICE = 10
+
+Priority = Literal["normal", "low", "idle"]
+
+
+def python_command(code: str, *arguments: str, unbuffered: bool = False) -> list[str]:
+    """Returns the command that runs *code* in this interpreter.
+
+    The working directory is left out of the module path: an edgesdk checkout or a user's file
+    there could shadow a module.
+    """
+    program = f"import sys; sys.path = [p for p in sys.path if p]; {code}"
+    return [sys.executable, *(["-u"] if unbuffered else []), "-c", program, *arguments]
 
 
 class ChildFailure(Exception):
-    """A child ended without a reply. The message is the last line of its standard error."""
+    """A child gave no reply.
+
+    exit_code: negative for a signal, and None if it had not ended by itself.
+    last_error: the last line of its standard error, which may contain secrets.
+    """
+
+    def __init__(self, message: str, exit_code: int | None = None, last_error: str = "") -> None:
+        super().__init__(message)
+        self.exit_code, self.last_error = exit_code, last_error
 
 
 class ChildTimeout(ChildFailure):
-    """A child was killed at its time limit."""
+    """A child gave no reply within its time limit."""
 
 
 class Child:
-    """Starts a process for one call of *function*, ``module:name``, which takes and returns bytes.
+    """Starts a process for one call of *function*, ``module:name``. Raises OSError.
 
-    *environment* is added to this process's. Raises OSError.
+    The function takes the request's bytes. It returns the reply's bytes, or sends any number of
+    replies with :func:`send_reply`. The request travels through a socket, so it may hold secrets.
+
+    environment: added to this process's.
+    priority: ``idle`` gets only the CPU time that nothing else uses.
+    max_reply_bytes: a longer reply is a failure, and is not read.
+    share_stderr: the child writes to this process's standard error, for work that nobody waits for.
     """
 
-    def __init__(self, function: str, environment: Mapping[str, str] | None = None) -> None:
-        self._reply, writer = os.pipe()
+    def __init__(
+        self,
+        function: str,
+        environment: Mapping[str, str] | None = None,
+        *,
+        priority: Priority = "normal",
+        max_reply_bytes: int = MAX_REPLY_BYTES,
+        share_stderr: bool = False,
+    ) -> None:
+        self._max_reply_bytes = max_reply_bytes
+        self._channel, child_end = socket.socketpair()
+        self._errors = None
         try:
+            if not share_stderr:
+                self._errors = open(memory_file("child errors"), "rb")  # noqa: SIM115
+            arguments = function, str(child_end.fileno()), priority
             self._process = subprocess.Popen(
-                [sys.executable, "-c", _PROGRAM, function, str(writer)],
-                stdin=subprocess.PIPE,
+                python_command(f"from {__name__} import main; main()", *arguments),
+                stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                pass_fds=[writer],
+                stderr=self._errors,
+                pass_fds=[child_end.fileno()],
                 env={**os.environ, **(environment or {})},
             )
         except BaseException:
-            os.close(self._reply)
+            self._close_files()
             raise
         finally:
-            os.close(writer)
+            child_end.close()
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
 
     def call(self, request: bytes, timeout: float) -> bytes:
-        """Returns the reply to *request* within *timeout* seconds. Call it exactly once.
+        """Returns the reply to *request* within *timeout* seconds, and ends the child.
 
-        The request travels through a pipe, so it may hold secrets. Raises ChildFailure.
+        Call it exactly once. Raises ChildFailure.
         """
-        replies: list[bytes] = []
+        deadline = time.monotonic() + timeout
+        try:
+            self.send(request, deadline)
+            return self.receive(deadline)
+        except BaseException:
+            self.kill()
+            raise
+        finally:
+            self.close()
 
-        def read_reply() -> None:
-            with open(self._reply, "rb") as pipe:
-                replies.append(pipe.read())
+    def start(self, request: bytes) -> None:
+        """Sends *request*, and leaves the child to run without a reply."""
+        self.send(request)
+        self._close_files()
 
-        reader = threading.Thread(target=read_reply, name="child reply", daemon=True)
-        reader.start()
-        with self._process:
-            try:
-                _, errors = self._process.communicate(request, timeout)
-            except subprocess.TimeoutExpired:
-                raise ChildTimeout(f"no reply within {timeout:g} s") from None
-            finally:
-                self._process.kill()
-        reader.join()
-        if code := self._process.returncode:
-            last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
-            raise ChildFailure(last_line if last_line and code > 0 else "its process was killed")
-        return replies[0]
+    def send(self, request: bytes, deadline: float | None = None) -> None:
+        """Sends the request by *deadline*, on the monotonic clock. :meth:`receive` reports a
+        failure."""
+        with suppress(OSError):
+            _send(self._channel, request, deadline)
 
-    def kill(self) -> None:
-        """Makes :meth:`call` raise ChildFailure. Any thread."""
+    def receive(self, deadline: float | None = None) -> bytes:
+        """Returns the next reply by *deadline*, on the monotonic clock. Raises ChildFailure."""
+        try:
+            return _receive(self._channel, self._max_reply_bytes, deadline)
+        except TimeoutError:
+            raise ChildTimeout("no reply within its time limit") from None
+        except (EOFError, OSError):
+            raise self._failure() from None
+
+    def kill(self, wait_s: float = 0.0) -> None:
+        """Ends the child, so that :meth:`call` raises ChildFailure. Any thread."""
         self._process.kill()
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(wait_s)
+
+    def close(self) -> None:
+        """Closes the channel, and kills the child unless it exits within five seconds."""
+        self._close_files()
+        self._wait_for_exit()
+
+    def _wait_for_exit(self) -> int:
+        try:
+            return self._process.wait(_EXIT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            return self._process.wait()
+
+    def _close_files(self) -> None:
+        self._channel.close()
+        if self._errors is not None:
+            self._errors.close()
+
+    def _failure(self) -> ChildFailure:
+        exit_code = self._wait_for_exit()
+        last_error = ""
+        if self._errors is not None:
+            size = os.fstat(self._errors.fileno()).st_size
+            start = max(0, size - _ERROR_TAIL_BYTES)
+            tail = os.pread(self._errors.fileno(), _ERROR_TAIL_BYTES, start)
+            last_error = tail.decode(errors="replace").strip().rpartition("\n")[2]
+        if exit_code < 0:
+            return ChildFailure("its process was killed", exit_code, last_error)
+        message = last_error or f"its process exited with code {exit_code}"
+        return ChildFailure(message, exit_code, last_error)
+
+
+def _limit_wait(channel: socket.socket, deadline: float | None) -> None:
+    channel.settimeout(None if deadline is None else max(deadline - time.monotonic(), 1e-6))
+
+
+def _send(channel: socket.socket, message: bytes, deadline: float | None = None) -> None:
+    _limit_wait(channel, deadline)
+    channel.sendall(_LENGTH.pack(len(message)) + message, socket.MSG_NOSIGNAL)
+
+
+def _receive(channel: socket.socket, max_bytes: int, deadline: float | None = None) -> bytes:
+    (length,) = _LENGTH.unpack(_read(channel, _LENGTH.size, deadline))
+    if length > max_bytes:
+        raise ChildFailure(f"its message has {length} bytes, more than the limit of {max_bytes}")
+    return _read(channel, length, deadline)
+
+
+def _read(channel: socket.socket, length: int, deadline: float | None) -> bytes:
+    data = bytearray()
+    while len(data) < length:
+        _limit_wait(channel, deadline)
+        piece = channel.recv(min(length - len(data), 1 << 20))
+        if not piece:
+            raise EOFError
+        data += piece
+    return bytes(data)
+
+
+_parent: socket.socket  # the child's end of the channel
+
+
+def send_reply(reply: bytes) -> None:
+    """In a child: sends one of several replies. It is dropped if the parent no longer reads."""
+    with suppress(ConnectionError):
+        _send(_parent, reply)
+
+
+def wait_for_close() -> None:
+    """In a child: returns once the parent has closed the channel, or has ended."""
+    with suppress(ConnectionError):
+        _parent.recv(1)
 
 
 def main() -> None:
     """Runs in the child. An EdgeError becomes the message of the ChildFailure."""
-    function, descriptor = sys.argv[1], int(sys.argv[2])
-    os.set_inheritable(descriptor, False)
+    global _parent
+    function, descriptor, priority = sys.argv[1:]
+    _parent = socket.socket(fileno=int(descriptor))
+    _parent.set_inheritable(False)
+    try:
+        request = _receive(_parent, MAX_REPLY_BYTES)
+    except (EOFError, ConnectionError):
+        return
     module, _, name = function.partition(":")
     try:
-        reply = getattr(importlib.import_module(module), name)(sys.stdin.buffer.read())
+        # Imported first: a process of low priority may wait long on a busy machine.
+        call = getattr(importlib.import_module(module), name)
+        if priority == "idle":
+            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        elif priority == "low":
+            os.nice(_LOW_NICE)
+        reply = call(request)
     except EdgeError as error:
         sys.exit("\n" + str(error).partition("\n")[0])
-    with open(descriptor, "wb") as pipe:
-        pipe.write(reply)
+    if reply is not None:
+        send_reply(reply)

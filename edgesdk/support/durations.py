@@ -12,6 +12,8 @@ from datetime import date, datetime, time, timedelta, timezone
 from fractions import Fraction
 from typing import NamedTuple
 
+from edgesdk.support.time_units import DAY, SECOND
+
 DURATION_FORM = 'a duration such as "500ms", "1.5s" or "2m"'
 SIZE_FORM = 'a size such as "500MB" or "50GB"'
 SPACE_FORM = 'a percentage below 100 such as "5%", or a size such as "50GB"'
@@ -19,8 +21,6 @@ TIME_FORM = (
     'a time such as "2026-12-17 15:26", "yesterday 15:26" or "now", or a time ago such as "7d"'
 )
 
-_SECOND = 1_000_000_000
-_DAY = 86_400 * _SECOND
 _LONGEST_TEXT = 100
 _NANOSECONDS = {
     name: nanoseconds
@@ -28,12 +28,12 @@ _NANOSECONDS = {
         "ns": 1,
         "us μs": 1_000,
         "ms msec millisecond milliseconds": 1_000_000,
-        "s sec secs second seconds": _SECOND,
-        "m min mins minute minutes": 60 * _SECOND,
-        "h hr hrs hour hours": 3600 * _SECOND,
-        "d day days": _DAY,
-        "w wk week weeks": 7 * _DAY,
-        "y yr year years": 365 * _DAY,
+        "s sec secs second seconds": SECOND,
+        "m min mins minute minutes": 60 * SECOND,
+        "h hr hrs hour hours": 3600 * SECOND,
+        "d day days": DAY,
+        "w wk week weeks": 7 * DAY,
+        "y yr year years": 365 * DAY,
     }.items()
     for name in names.split()
 }
@@ -90,7 +90,7 @@ def format_duration(nanoseconds: int) -> str:
 
 def format_period(nanoseconds: int) -> str:
     """Formats a long duration, in days where that is exact: ``"30d"``."""
-    days, rest = divmod(nanoseconds, _DAY)
+    days, rest = divmod(nanoseconds, DAY)
     return f"{days}d" if days and not rest else format_duration(nanoseconds)
 
 
@@ -200,12 +200,12 @@ def _parsed_time(text: str, now_ns: int) -> int:
         c for c in unicodedata.normalize("NFD", written.lower()) if not unicodedata.combining(c)
     )
     try:
-        today = datetime.fromtimestamp(now_ns // _SECOND).date()
+        today = datetime.fromtimestamp(now_ns // SECOND).date()
         for form in _DATES:
             if found := re.fullmatch(form + _AFTER_DATE, plain):
                 day = _date(found.groupdict(), today)
                 if found["clock"] is None:
-                    return round(datetime.combine(day, time()).timestamp()) * _SECOND
+                    return round(datetime.combine(day, time()).timestamp()) * SECOND
                 return _instant(day, found["clock"])
         if is_time_of_day(plain):
             return _instant(today, plain)
@@ -218,7 +218,7 @@ def _parsed_time(text: str, now_ns: int) -> int:
 
 def format_time(utc_ns: int) -> str:
     """Formats an instant in local time with its offset, in a form that :func:`parse_time` reads."""
-    return datetime.fromtimestamp(utc_ns // _SECOND, timezone.utc).astimezone().isoformat(" ")
+    return datetime.fromtimestamp(utc_ns // SECOND, timezone.utc).astimezone().isoformat(" ")
 
 
 class _Ambiguous(Exception):
@@ -260,7 +260,7 @@ def _instant(day: date, clock: str) -> int:
     if found["utc"] or found["sign"]:
         offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))
         at = at.replace(tzinfo=timezone(-offset if found["sign"] == "-" else offset))
-    early, late = (round(at.replace(fold=fold).timestamp()) * _SECOND for fold in (0, 1))
+    early, late = (round(at.replace(fold=fold).timestamp()) * SECOND for fold in (0, 1))
     if early < late:
         raise _Ambiguous(
             f"{at} occurs twice, as daylight saving time ends; write "

@@ -240,7 +240,7 @@ def a_group(number: int = 1, **changes) -> FrameGroup:
 
 
 __all__ = [
-    "MS",
+    "MILLISECOND",
     "SECOND",
     "Batch",
     "CancelGroup",

@@ -8,10 +8,10 @@ from edgesdk.balance import LoadModel, SendGroup
 from edgesdk.balance.context import DecayingRate
 from edgesdk.balance.messages import DigestMessage, OfferReply, unpack
 from edgesdk.core.sched import Reservation
-from tests.balance.nodes import MS, SECOND, Machine, Net, a_group
+from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net, a_group
 
 MODEL = 5
-COST = 30 * MS
+COST = 30 * MILLISECOND
 
 
 class OneAfterTheOther(Machine):
@@ -41,7 +41,7 @@ def spike(net: Net, *, until: int, each: Callable[[], None] = lambda: None) -> N
     number = len(net.log) * 10_000
     while net.now < until:
         number += 1
-        end = net.now + 600 * MS
+        end = net.now + 600 * MILLISECOND
         net.place(1, a_group(number, captured_ns=net.now, deadline_ns=end, payload_bytes=40_000))
         net.run(net.now + SECOND // 15)
         each()
@@ -95,9 +95,9 @@ def test_a_model_that_came_is_used_at_once() -> None:
     other.load(MODEL)
     net.balancers[2].models_changed(net.now)
     net.drain()
-    net.run(net.now + 2 * MS)
+    net.run(net.now + 2 * MILLISECOND)
     net.place(1, a_group(1, captured_ns=net.now, deadline_ns=net.now + SECOND))
-    net.run(net.now + 10 * MS)
+    net.run(net.now + 10 * MILLISECOND)
     assert [action.peer for action in net.of(SendGroup, 1)] == [2]
 
 
@@ -112,7 +112,7 @@ def test_residents_that_come_and_go_are_told_once_a_second_at_most_and_the_last_
         other.slots_held = {} if step % 2 else {MODEL: 0}
         net.balancers[2].models_changed(net.now)
         net.drain()
-        net.run(net.now + 50 * MS)
+        net.run(net.now + 50 * MILLISECOND)
     assert len(states(net, 2)) - before <= 7  # five seconds, and what gossip tells
     net.run(net.now + SECOND)
     seen = net.balancers[1].peers()[2]
@@ -132,7 +132,7 @@ def test_a_need_that_stays_as_it_is_is_told_once() -> None:
 def test_a_rate_is_not_too_low_because_it_has_only_begun() -> None:
     rate = DecayingRate()
     for step in range(20):
-        rate.add(3, 100 * SECOND + step * 100 * MS)
+        rate.add(3, 100 * SECOND + step * 100 * MILLISECOND)
     now = 102 * SECOND
     assert rate.per_second(now) < 6
     assert rate.recent_per_second(now) == pytest.approx(30, rel=0.1)
@@ -150,7 +150,7 @@ def test_an_answer_that_comes_late_shows_that_its_peer_lives_whatever_it_says() 
     kept_back: list[bytes] = []
     net.pass_on = lambda source, target, data: source != 2 or bool(kept_back.append(data))
     net.place(1, a_group(1, captured_ns=net.now, deadline_ns=net.now + SECOND))
-    net.run(net.now + 300 * MS)
+    net.run(net.now + 300 * MILLISECOND)
     peer = net.balancers[1].peers()[2]
     assert peer.avoid_until_ns > net.now
     assert isinstance(unpack(kept_back[0]), OfferReply)

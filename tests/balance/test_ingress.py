@@ -5,11 +5,11 @@ from itertools import pairwise
 from edgesdk.balance import SendGroup, Settings
 from edgesdk.balance.congestion import IncomingData, IngressQueue
 from edgesdk.balance.messages import ACCEPT, BUSY, Offer
-from tests.balance.nodes import MS, SECOND, Machine, Net, a_group
+from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net, a_group
 
 NIC = 20e6
 FRAMES = 240_000
-TAKES = 96 * MS
+TAKES = 96 * MILLISECOND
 
 
 def ingress_with(*arrivals: int) -> IngressQueue:
@@ -47,13 +47,13 @@ def test_what_comes_while_the_way_is_free_waits_for_nothing():
 def test_a_place_that_would_make_an_earlier_promise_late_is_not_given():
     ingress = ingress_with(SECOND)
     allowed = Settings().displaced_ns
-    assert ingress.fit(SECOND - 50 * MS, FRAMES) is None
-    assert ingress.fit(SECOND - TAKES + allowed - MS, FRAMES) is not None
+    assert ingress.fit(SECOND - 50 * MILLISECOND, FRAMES) is None
+    assert ingress.fit(SECOND - TAKES + allowed - MILLISECOND, FRAMES) is not None
 
 
 def test_promises_further_back_in_line_are_kept_too():
     ingress = ingress_with(SECOND, SECOND + TAKES, SECOND + 2 * TAKES)
-    assert ingress.fit(SECOND - 50 * MS, FRAMES) is None
+    assert ingress.fit(SECOND - 50 * MILLISECOND, FRAMES) is None
 
 
 def test_the_place_of_what_does_not_come_is_free_again():
@@ -67,11 +67,11 @@ def test_the_place_of_what_does_not_come_is_free_again():
 def test_what_waited_for_a_late_one_is_late_by_what_that_took():
     ingress = ingress_with()
     ingress.arrived(SECOND)
-    assert fitted(ingress, SECOND + 10 * MS).passed_ns == SECOND + TAKES
+    assert fitted(ingress, SECOND + 10 * MILLISECOND).passed_ns == SECOND + TAKES
 
 
 def answering_of(net: Net):
-    net.add(1, Machine({5: 10 * MS}))
+    net.add(1, Machine({5: 10 * MILLISECOND}))
     for sender in (2, 3):
         net.balancers[1].add_peer(sender, site=0, now_ns=0)
     return net.balancers[1]._admission
@@ -80,8 +80,8 @@ def answering_of(net: Net):
 def test_a_sender_is_told_what_others_cost_it():
     net = Net(nic_bps=NIC)
     answering = answering_of(net)
-    first = answering.decide(2, Offer(1, 5, 0, 4, SECOND, 200 * MS, FRAMES), 0)
-    second = answering.decide(3, Offer(2, 5, 0, 4, SECOND, 200 * MS, FRAMES), 0)
+    first = answering.decide(2, Offer(1, 5, 0, 4, SECOND, 200 * MILLISECOND, FRAMES), 0)
+    second = answering.decide(3, Offer(2, 5, 0, 4, SECOND, 200 * MILLISECOND, FRAMES), 0)
     assert (first.verdict, first.wait_ns) == (ACCEPT, 0)
     assert (second.verdict, second.wait_ns) == (ACCEPT, TAKES)
 
@@ -90,7 +90,9 @@ def test_no_place_is_given_where_the_data_would_come_too_late_behind_those_of_ot
     net = Net(nic_bps=NIC)
     answering = answering_of(net)
     verdicts = [
-        answering.decide(2, Offer(n, 5, 0, 4, 500 * MS, 200 * MS, FRAMES), 0).verdict
+        answering.decide(
+            2, Offer(n, 5, 0, 4, 500 * MILLISECOND, 200 * MILLISECOND, FRAMES), 0
+        ).verdict
         for n in range(6)
     ]
     assert verdicts == [ACCEPT] * 3 + [BUSY] * 3, "at 200, 296 and 392 ms; 40 ms of work"
@@ -103,9 +105,9 @@ def test_who_wastes_its_places_keeps_no_time_on_the_way_in():
     for _ in range(6):
         for _ in range(4):
             number += 1
-            answering.decide(2, Offer(number, 5, 0, 1, SECOND, 200 * MS, FRAMES), net.now)
+            answering.decide(2, Offer(number, 5, 0, 1, SECOND, 200 * MILLISECOND, FRAMES), net.now)
         net.run(net.now + 2 * SECOND)
-    wasted = Offer(number + 1, 5, 0, 1, SECOND, 500 * MS, FRAMES)
+    wasted = Offer(number + 1, 5, 0, 1, SECOND, 500 * MILLISECOND, FRAMES)
     assert answering.decide(2, wasted, net.now).verdict == ACCEPT
     honest = answering.decide(3, wasted._replace(number=1), net.now)
     assert (honest.verdict, honest.wait_ns) == (ACCEPT, 0)
@@ -114,9 +116,9 @@ def test_who_wastes_its_places_keeps_no_time_on_the_way_in():
 def test_a_wait_that_was_foreseen_is_not_taken_for_a_slow_link():
     net = Net(nic_bps=NIC)
     net.delivers = True
-    net.add(1, Machine({5: 5 * MS}))
-    net.add(2, Machine({6: 5 * MS}))
-    net.add(3, Machine({6: 5 * MS}))
+    net.add(1, Machine({5: 5 * MILLISECOND}))
+    net.add(2, Machine({6: 5 * MILLISECOND}))
+    net.add(3, Machine({6: 5 * MILLISECOND}))
     net.run(SECOND)
     free = 0
 
@@ -130,10 +132,10 @@ def test_a_wait_that_was_foreseen_is_not_taken_for_a_slow_link():
         for node in (2, 3):
             group = a_group(number * 10 + node, captured_ns=net.now, deadline_ns=net.now + SECOND)
             net.place(node, group)
-        net.run(net.now + 400 * MS)
+        net.run(net.now + 400 * MILLISECOND)
     assert len(net.of(SendGroup)) == 20
     for node in (2, 3):
         assert net.balancers[node].counters()["served"] == 10
         link = net.balancers[node]._context.congestion.classes[0]
-        assert link.excess_ns < 10 * MS
+        assert link.excess_ns < 10 * MILLISECOND
         assert link.window > Settings().window

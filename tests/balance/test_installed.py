@@ -5,7 +5,7 @@ import random
 import pytest
 
 from edgesdk.balance import Balancer, EvictModel, LoadModel, SendGroup, Settings
-from tests.balance.nodes import MS, SECOND, Machine, Net
+from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net
 from tests.balance.test_balancer import later
 from tests.balance.test_captives import verdict
 from tests.balance.test_placement import a_state, misses
@@ -13,7 +13,7 @@ from tests.balance.test_placement import a_state, misses
 MODEL, OPERATOR = 5, 6
 
 
-def a_machine(cost: int = 40 * MS) -> Machine:
+def a_machine(cost: int = 40 * MILLISECOND) -> Machine:
     machine = Machine({MODEL: cost, OPERATOR: cost})
     machine.operators = {OPERATOR}
     return machine
@@ -32,17 +32,17 @@ def test_a_digest_names_operators_after_models():
 
 
 def test_an_operator_that_is_swamped_is_no_model_that_is_missed():
-    balancer = a_balancer(a_machine(cost=200 * MS))
+    balancer = a_balancer(a_machine(cost=200 * MILLISECOND))
     assert misses(balancer, OPERATOR, 10) == []
     assert balancer._digest(12 * SECOND).missed == 0
 
 
 def test_an_operator_takes_no_models_place_and_is_not_put_out():
     machine = a_machine()
-    machine.catalogue |= {7: 20 * MS, 8: 20 * MS}
+    machine.catalogue |= {7: 20 * MILLISECOND, 8: 20 * MILLISECOND}
     machine.room = 2
     balancer = a_balancer(machine)
-    balancer.receive(2, a_state((MODEL, OPERATOR)), MS)
+    balancer.receive(2, a_state((MODEL, OPERATOR)), MILLISECOND)
     assert misses(balancer, 7, 20) == [LoadModel(7)]
     machine.load(7)
     actions = misses(balancer, 8, 20)
@@ -51,12 +51,12 @@ def test_an_operator_takes_no_models_place_and_is_not_put_out():
 
 def test_an_operator_goes_to_who_has_it_only():
     net = Net()
-    net.add(1, a_machine(cost=90 * MS))
-    net.add(2, Machine({MODEL: 90 * MS}))
-    net.add(3, a_machine(cost=90 * MS))
+    net.add(1, a_machine(cost=90 * MILLISECOND))
+    net.add(2, Machine({MODEL: 90 * MILLISECOND}))
+    net.add(3, a_machine(cost=90 * MILLISECOND))
     net.run(2 * SECOND)
     for number in range(8):
-        deadline = net.now + 200 * MS
+        deadline = net.now + 200 * MILLISECOND
         net.place(1, later(net, number, model=OPERATOR, items=1, deadline_ns=deadline))
     net.run(net.now + SECOND)
     assert {action.peer for action in net.of(SendGroup, 1)} == {3}
@@ -70,4 +70,4 @@ def test_captives_keep_room_on_what_they_run_on(captive: int, left: bool):
     net.run(2 * SECOND)
     group = later(net, 1, model=captive, items=1, reach="node")
     net.place(1, group)
-    assert (verdict(net, 1, 100 * MS) == 0) is left
+    assert (verdict(net, 1, 100 * MILLISECOND) == 0) is left

@@ -3,9 +3,14 @@
 import random
 
 from edgesdk.balance.ladder import PERIOD_NS, LadderPolicy, Pressure, Rung
-from tests.balance.nodes import MS, Machine, Net
+from tests.balance.nodes import MILLISECOND, Machine, Net
 
-RUNGS = (Rung(1.0, 40 * MS), Rung(0.95, 28 * MS), Rung(0.85, 15 * MS), Rung(0.6, 8 * MS))
+RUNGS = (
+    Rung(1.0, 40 * MILLISECOND),
+    Rung(0.95, 28 * MILLISECOND),
+    Rung(0.85, 15 * MILLISECOND),
+    Rung(0.6, 8 * MILLISECOND),
+)
 
 
 class Cameras:
@@ -91,7 +96,7 @@ def test_one_node_in_trouble_is_no_overload_of_the_cluster() -> None:
 def test_nodes_hear_how_others_fare_while_it_is_news() -> None:
     net = Net()
     for node in (1, 2, 3):
-        net.add(node, Machine({5: 30 * MS}))
+        net.add(node, Machine({5: 30 * MILLISECOND}))
     net.balancers[1].pressure = Pressure(0.2, 12.5)
     net.machines[1].busy = 1.0
     heard = set()

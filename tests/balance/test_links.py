@@ -10,17 +10,17 @@ from edgesdk.balance import SendGroup, Settings
 from edgesdk.balance.congestion import CongestionControl
 from edgesdk.balance.interface import group_size
 from edgesdk.balance.router_queue import FairQueue
-from tests.balance.nodes import MS, SECOND, Machine, Net, a_group
+from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net, a_group
 
-ALLOWED = 50 * MS
+ALLOWED = 50 * MILLISECOND
 
 
 def test_the_window_shrinks_when_deliveries_are_late_and_grows_when_they_are_not():
     congestion = CongestionControl(Settings())
     link = congestion.classes[0]
-    congestion.finish_delivery(0, excess_ns=80 * MS, allowed_ns=ALLOWED, now_ns=0)
+    congestion.finish_delivery(0, excess_ns=80 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
     assert link.window == pytest.approx(8 * 0.7)
-    congestion.finish_delivery(0, excess_ns=10 * MS, allowed_ns=ALLOWED, now_ns=0)
+    congestion.finish_delivery(0, excess_ns=10 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
     assert link.window == pytest.approx(8 * 0.7 + 0.5)
     for _ in range(300):
         congestion.finish_delivery(0, excess_ns=0, allowed_ns=ALLOWED, now_ns=0)
@@ -47,7 +47,7 @@ def test_a_window_below_one_is_a_pace_however_often_one_looks():
     window = congestion.classes[0].window
     assert window < 0.1
     sent = 0
-    for now in range(0, 60 * SECOND, MS):
+    for now in range(0, 60 * SECOND, MILLISECOND):
         if congestion.is_open(0, now):
             congestion.start_delivery(0, 1000, now, rng)
             congestion.abandon_delivery(0)
@@ -81,19 +81,19 @@ def test_promises_of_several_peers_that_came_late_show_a_narrow_way_here():
 def test_one_peer_that_breaks_its_promises_says_nothing_of_the_network():
     congestion = CongestionControl(Settings())
     for n in range(1000):
-        congestion.record_arrival(7, n * MS, kept=False)
-        congestion.record_arrival(8, n * MS, kept=True)
+        congestion.record_arrival(7, n * MILLISECOND, kept=False)
+        congestion.record_arrival(8, n * MILLISECOND, kept=True)
     assert not congestion.is_constrained(SECOND)
 
 
 def test_what_waits_in_the_own_interface_is_known_exactly():
     congestion = CongestionControl(Settings(nic_bps=1e7))
     rng = random.Random(1)
-    assert congestion.start_delivery(0, 125_000, 0, rng) == 100 * MS
-    assert congestion.start_delivery(1, 125_000, 20 * MS, rng) == 180 * MS
-    assert congestion.queue_ns(50 * MS) == 150 * MS
-    assert congestion.is_full(50 * MS)
-    assert not congestion.is_full(190 * MS)
+    assert congestion.start_delivery(0, 125_000, 0, rng) == 100 * MILLISECOND
+    assert congestion.start_delivery(1, 125_000, 20 * MILLISECOND, rng) == 180 * MILLISECOND
+    assert congestion.queue_ns(50 * MILLISECOND) == 150 * MILLISECOND
+    assert congestion.is_full(50 * MILLISECOND)
+    assert not congestion.is_full(190 * MILLISECOND)
 
 
 @given(
@@ -145,9 +145,9 @@ def weighed(number, app, weight, size, now):
 def test_two_applications_of_weights_1_and_3_share_a_saturated_link_1_to_3():
     net = Net(nic_bps=1e7)
     net.delivers = True
-    net.add(1, Machine({6: MS}), site=1)
+    net.add(1, Machine({6: MILLISECOND}), site=1)
     for number in range(2, 10):
-        net.add(number, Machine({5: MS}), site=1)
+        net.add(number, Machine({5: MILLISECOND}), site=1)
     net.run(2 * SECOND)
     size = 60_000  # 48 ms of the link
     number = 0
@@ -155,7 +155,7 @@ def test_two_applications_of_weights_1_and_3_share_a_saturated_link_1_to_3():
         for app, weight in ((1, 1.0), (2, 3.0)):
             number += 1
             net.place(1, weighed(number, app, weight, size, net.now))
-        net.run(net.now + 50 * MS)  # twice what the link carries
+        net.run(net.now + 50 * MILLISECOND)  # twice what the link carries
     sent = {1: 0, 2: 0}
     for delivery in net.of(SendGroup, 1):
         sent[delivery.group.app] += delivery.group.payload_bytes
@@ -175,8 +175,8 @@ def test_weights_hold_on_a_link_that_is_slower_than_the_node_knows(weights):
         return free
 
     net.into = a_tenth_as_fast
-    net.add(1, Machine({6: MS}), site=1)
-    net.add(2, Machine({5: MS}), site=1)
+    net.add(1, Machine({6: MILLISECOND}), site=1)
+    net.add(2, Machine({5: MILLISECOND}), site=1)
     net.run(2 * SECOND)
     sent = {1: 0, 2: 0}
     size, number = 49_000, 0  # 39 ms of the link
@@ -199,18 +199,24 @@ def law(base: int, overlap: float = 0.0):
 
 def test_groups_shrink_with_the_deadline():
     def size(deadline_ns: int) -> int:
-        return group_size(deadline_ns=deadline_ns, period_ns=66 * MS, cost_ns=law(30 * MS))
+        return group_size(
+            deadline_ns=deadline_ns, period_ns=66 * MILLISECOND, cost_ns=law(30 * MILLISECOND)
+        )
 
-    assert [size(d * MS) for d in (50, 200, 500, 1000, 3000)] == [1, 1, 3, 6, 8]
+    assert [size(d * MILLISECOND) for d in (50, 200, 500, 1000, 3000)] == [1, 1, 3, 6, 8]
 
 
 def test_groups_shrink_with_the_cost_and_the_wire():
     def wire(n):
-        return n * 40 * MS
+        return n * 40 * MILLISECOND
 
-    fast = group_size(deadline_ns=SECOND, period_ns=66 * MS, cost_ns=law(5 * MS))
-    slow = group_size(deadline_ns=SECOND, period_ns=66 * MS, cost_ns=law(100 * MS))
-    far = group_size(deadline_ns=SECOND, period_ns=66 * MS, cost_ns=law(5 * MS), wire_ns=wire)
+    fast = group_size(deadline_ns=SECOND, period_ns=66 * MILLISECOND, cost_ns=law(5 * MILLISECOND))
+    slow = group_size(
+        deadline_ns=SECOND, period_ns=66 * MILLISECOND, cost_ns=law(100 * MILLISECOND)
+    )
+    far = group_size(
+        deadline_ns=SECOND, period_ns=66 * MILLISECOND, cost_ns=law(5 * MILLISECOND), wire_ns=wire
+    )
     assert fast == 8
     assert slow < fast
     assert far < fast
@@ -223,10 +229,10 @@ def test_groups_shrink_with_the_cost_and_the_wire():
     overlap=st.floats(0, 1),
 )
 def test_the_oldest_frame_of_a_group_has_time_unless_nothing_has(deadline, period, base, overlap):
-    cost = law(base * MS, overlap)
-    n = group_size(deadline_ns=deadline * MS, period_ns=period * MS, cost_ns=cost)
+    cost = law(base * MILLISECOND, overlap)
+    n = group_size(deadline_ns=deadline * MILLISECOND, period_ns=period * MILLISECOND, cost_ns=cost)
     assert 1 <= n <= 8
-    assert n == 1 or (n - 1) * period * MS + cost(n) <= 0.6 * deadline * MS
+    assert n == 1 or (n - 1) * period * MILLISECOND + cost(n) <= 0.6 * deadline * MILLISECOND
 
 
 def late_promises_of(*peers: int) -> CongestionControl:
@@ -235,7 +241,11 @@ def late_promises_of(*peers: int) -> CongestionControl:
         congestion.start_delivery(0, 1000, second * SECOND, random.Random(1))
         congestion.record_overdue(0, peer, second * SECOND)
         congestion.finish_delivery(
-            0, excess_ns=900 * MS, allowed_ns=ALLOWED, now_ns=second * SECOND, presumed=True
+            0,
+            excess_ns=900 * MILLISECOND,
+            allowed_ns=ALLOWED,
+            now_ns=second * SECOND,
+            presumed=True,
         )
     return congestion
 
@@ -243,7 +253,7 @@ def late_promises_of(*peers: int) -> CongestionControl:
 def test_what_one_silent_peer_made_believe_of_the_link_fades():
     congestion = late_promises_of(2, 2, 2)
     congestion.decay(20 * SECOND)
-    assert congestion.classes[0].excess_ns < 10 * MS
+    assert congestion.classes[0].excess_ns < 10 * MILLISECOND
     assert not congestion.classes[0].is_slow(3 * SECOND)
 
 
@@ -251,15 +261,15 @@ def test_late_promises_of_several_peers_are_the_links_and_do_not_fade_at_once():
     congestion = late_promises_of(2, 3, 4)
     learnt = congestion.classes[0].excess_ns
     congestion.decay(15 * SECOND)
-    assert congestion.classes[0].excess_ns == learnt > 300 * MS
+    assert congestion.classes[0].excess_ns == learnt > 300 * MILLISECOND
     congestion.decay(120 * SECOND)
-    assert congestion.classes[0].excess_ns < MS
+    assert congestion.classes[0].excess_ns < MILLISECOND
 
 
 def test_what_results_have_shown_of_a_link_is_doubted_slowly():
     congestion = CongestionControl(Settings())
     congestion.start_delivery(0, 1000, 0, random.Random(1))
-    congestion.finish_delivery(0, excess_ns=80 * MS, allowed_ns=ALLOWED, now_ns=0)
+    congestion.finish_delivery(0, excess_ns=80 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
     learnt = congestion.classes[0].excess_ns
     congestion.decay(20 * SECOND)
     assert congestion.classes[0].excess_ns == learnt > 0

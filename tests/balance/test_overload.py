@@ -4,9 +4,9 @@ from collections import Counter
 from itertools import count
 
 from edgesdk.balance import SendGroup
-from tests.balance.nodes import MS, SECOND, DropGroup, Machine, Net, RunLocally, a_group
+from tests.balance.nodes import MILLISECOND, SECOND, DropGroup, Machine, Net, RunLocally, a_group
 
-COST_NS = 50 * MS
+COST_NS = 50 * MILLISECOND
 
 
 class OverloadedNode:
@@ -53,7 +53,7 @@ def test_a_newer_frame_displaces_all_groups_of_the_waiting_one():
     crops = [node.frame(stream=7) for _ in range(3)]
     other = node.frame(stream=8)
     assert node.dropped() == []
-    node.net.run(node.net.now + 40 * MS)
+    node.net.run(node.net.now + 40 * MILLISECOND)
     newer = node.frame(stream=7)
     assert node.dropped() == [(crop.id, "queue") for crop in crops]
     node.net.run(node.net.now + 2 * SECOND)
@@ -64,7 +64,7 @@ def test_a_frame_that_arrives_after_a_newer_one_is_shed_itself():
     node = OverloadedNode()
     node.serve_one_at_a_time()
     node.frame(stream=7)
-    older = node.frame(stream=7, captured_ns=node.net.now - 40 * MS)
+    older = node.frame(stream=7, captured_ns=node.net.now - 40 * MILLISECOND)
     assert node.dropped() == [(older.id, "queue")]
 
 
@@ -75,7 +75,7 @@ def test_applications_share_by_weight_and_their_cameras_evenly():
         for stream, app, weight in ((1, 1, 3.0), (2, 1, 3.0), (3, 1, 3.0), (4, 2, 1.0)):
             node.frame(stream=stream, app=app, weight=weight)
         node.has_room = True
-        node.net.run(node.net.now + 40 * MS)
+        node.net.run(node.net.now + 40 * MILLISECOND)
     served = Counter(action.group.stream for action in node.net.of(RunLocally))
     assert all(abs(served[stream] - 100) <= 2 for stream in (1, 2, 3, 4)), served
 
@@ -93,7 +93,7 @@ def test_a_waiting_frame_goes_to_a_peer_that_appears():
     node.serve_one_at_a_time()
     waiting = node.frame(stream=7, payload_bytes=50_000)
     node.net.add(2, Machine({5: COST_NS}))
-    node.net.run(node.net.now + 100 * MS)
+    node.net.run(node.net.now + 100 * MILLISECOND)
     assert [action.group.id for action in node.net.of(SendGroup)] == [waiting.id]
 
 
@@ -106,8 +106,8 @@ def test_a_camera_that_cannot_hold_its_frames_for_long_offloads_before_its_queue
         for number in range(8):
             values = {"captured_ns": SECOND, "deadline_ns": 2 * SECOND, **changes}
             net.place(1, a_group(number, items=1, **values))
-        net.run(SECOND + 50 * MS)
+        net.run(SECOND + 50 * MILLISECOND)
         assert len(net.of(RunLocally)) + len(net.of(SendGroup)) == 8
         return len(net.of(RunLocally))
 
-    assert (kept(), kept(hold_ns=160 * MS)) == (8, 3)
+    assert (kept(), kept(hold_ns=160 * MILLISECOND)) == (8, 3)

@@ -6,9 +6,15 @@ from edgesdk.balance import Balancer, EvictModel, LoadModel, Settings
 from edgesdk.balance.context import BalancerContext, Demand
 from edgesdk.balance.messages import Digest, DigestMessage, Offer, unpack
 from edgesdk.balance.router_candidates import Fairness
-from tests.balance.nodes import MS, SECOND, Machine, a_group
+from tests.balance.nodes import MILLISECOND, SECOND, Machine, a_group
 
-CATALOGUE = {5: 20 * MS, 6: 20 * MS, 7: 20 * MS, 8: 20 * MS, 9: 20 * MS}
+CATALOGUE = {
+    5: 20 * MILLISECOND,
+    6: 20 * MILLISECOND,
+    7: 20 * MILLISECOND,
+    8: 20 * MILLISECOND,
+    9: 20 * MILLISECOND,
+}
 
 
 def a_node(held: list[int], *, seed: int = 1, room: int = 4) -> tuple[Balancer, Machine]:
@@ -27,7 +33,9 @@ def misses(balancer: Balancer, model: int, seconds: int) -> list[object]:
     for step in range(seconds * 15):
         now = SECOND + step * SECOND // 15
         balancer.run_timers(now)
-        balancer.route(a_group(step, model=model, captured_ns=now, deadline_ns=now + 90 * MS), now)
+        balancer.route(
+            a_group(step, model=model, captured_ns=now, deadline_ns=now + 90 * MILLISECOND), now
+        )
         actions += [a for a in balancer.take_actions() if isinstance(a, LoadModel | EvictModel)]
         balancer._context.local.loading = {
             a.model: 1 << 60 for a in actions if isinstance(a, LoadModel)
@@ -96,7 +104,7 @@ def test_a_small_cluster_does_not_wait_for_another_nodes_load():
 
 def test_a_slow_device_of_a_small_cluster_loads_a_missed_model():
     balancer, machine = a_node([6])
-    machine.catalogue[5] = 400 * MS
+    machine.catalogue[5] = 400 * MILLISECOND
     assert misses(balancer, 5, 20) == [LoadModel(5)]
 
 
@@ -117,13 +125,13 @@ def test_of_many_idle_nodes_a_few_load_what_one_of_them_misses():
 
 def test_only_a_model_used_little_that_others_hold_makes_room():
     balancer, _ = a_node([6, 7], room=2)
-    balancer.receive(2, a_state((6,)), MS)
+    balancer.receive(2, a_state((6,)), MILLISECOND)
     assert misses(balancer, 5, 20) == [EvictModel(6), LoadModel(5)]
 
 
 def test_the_last_holder_of_a_model_keeps_it():
     balancer, _ = a_node([6, 7], room=2)
-    balancer.receive(2, a_state((8,)), MS)
+    balancer.receive(2, a_state((8,)), MILLISECOND)
     assert misses(balancer, 5, 20) == []
 
 
@@ -139,8 +147,8 @@ def test_a_load_under_way_is_told_in_the_digest():
 def test_what_is_missed_is_told_with_its_rate_and_share():
     demand = Demand(Machine({}))
     for step in range(300):
-        demand.record(5, 4, step % 4 == 0, step * 100 * MS)
-        demand.record(6, 4, True, step * 100 * MS)
+        demand.record(5, 4, step % 4 == 0, step * 100 * MILLISECOND)
+        demand.record(6, 4, True, step * 100 * MILLISECOND)
     model, rate, share = demand.worst_served(30 * SECOND)
     assert model == 5
     assert 25 < rate < 32  # three quarters of 40 items a second

@@ -12,11 +12,11 @@ from edgesdk.balance.messages import (
     WatchMessage,
     unpack,
 )
-from tests.balance.nodes import MS, SECOND, Machine, Net, a_group
+from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net, a_group
 
 
 def alone(models: dict[int, int] | None = None, *, site: int = 1) -> Balancer:
-    machine = Machine(models or {6: MS})
+    machine = Machine(models or {6: MILLISECOND})
     return Balancer(
         Settings(), node=1, site=site, service_class=0, local=machine, rng=random.Random(3)
     )
@@ -56,8 +56,8 @@ def test_a_node_is_watched_by_36_at_most_and_says_so_to_the_next():
 
 def test_a_watcher_is_told_the_state_at_once_and_then_each_period():
     net = Net()
-    net.add(1, Machine({5: MS}))
-    net.add(2, Machine({5: MS}))
+    net.add(1, Machine({5: MILLISECOND}))
+    net.add(2, Machine({5: MILLISECOND}))
     net.run(60 * SECOND)
     states = [a for a, b, data in net.sent if b == 1 and isinstance(unpack(data), DigestMessage)]
     assert 6 <= len(states) <= 10
@@ -77,11 +77,11 @@ def test_one_who_does_not_watch_any_more_is_told_nothing():
 def test_holders_of_needed_models_are_sought_until_there_are_six():
     balancer = alone()
     balancer.add_peer(2, site=2, now_ns=0)
-    balancer.receive(2, a_state(2, (9,)), MS)
-    balancer.route(a_group(1, model=77, deadline_ns=SECOND), MS)
+    balancer.receive(2, a_state(2, (9,)), MILLISECOND)
+    balancer.route(a_group(1, model=77, deadline_ns=SECOND), MILLISECOND)
     found: list[tuple[int, ExchangeMessage]] = []
     for tenth in range(1, 100):
-        balancer.run_timers(tenth * 100 * MS)
+        balancer.run_timers(tenth * 100 * MILLISECOND)
         found += told(balancer, ExchangeMessage)
     assert found
     assert all(peer == 2 and message.wanted == (77,) for peer, message in found[1:])
@@ -90,13 +90,13 @@ def test_holders_of_needed_models_are_sought_until_there_are_six():
 def test_a_named_holder_is_met_and_watched_once_it_has_authenticated_itself():
     balancer = alone()
     balancer.add_peer(2, site=2, now_ns=0)
-    balancer.route(a_group(1, model=77, deadline_ns=SECOND), MS)
+    balancer.route(a_group(1, model=77, deadline_ns=SECOND), MILLISECOND)
     balancer.take_actions()
     named = ExchangeMessage(True, (), (MemberInfo(40, 3, b"10.0.0.40:7440", (77,)),))
-    balancer.receive(2, named.pack(), 2 * MS)
+    balancer.receive(2, named.pack(), 2 * MILLISECOND)
     meets = [a for a in balancer.take_actions() if isinstance(a, ConnectPeer)]
     assert [(m.number, m.address) for m in meets] == [(40, b"10.0.0.40:7440")]
-    balancer.add_peer(40, site=3, now_ns=3 * MS)
+    balancer.add_peer(40, site=3, now_ns=3 * MILLISECOND)
     assert 40 in [peer for peer, _ in told(balancer, WatchMessage)]
 
 
@@ -104,15 +104,15 @@ def test_an_exchange_names_holders_of_what_is_wanted_first_and_never_the_asker()
     balancer = alone()
     for number in range(2, 22):
         balancer.add_peer(number, site=2, now_ns=0, address=b"a%d" % number)
-        balancer.receive(number, a_state(number, (7,) if number in (4, 9) else (8,)), MS)
+        balancer.receive(number, a_state(number, (7,) if number in (4, 9) else (8,)), MILLISECOND)
     balancer.take_actions()
-    balancer.receive(4, ExchangeMessage(False, (7,), ()).pack(), 2 * MS)
+    balancer.receive(4, ExchangeMessage(False, (7,), ()).pack(), 2 * MILLISECOND)
     ((peer, reply),) = told(balancer, ExchangeMessage)
     assert peer == 4
     assert reply.reply
     assert reply.members[0].number == 9
     assert 4 not in [member.number for member in reply.members]
-    balancer.receive(4, reply.pack(), 3 * MS)
+    balancer.receive(4, reply.pack(), 3 * MILLISECOND)
     assert not told(balancer, ExchangeMessage), "a reply is not answered"
 
 
@@ -121,7 +121,7 @@ def test_addresses_that_peers_name_are_bounded():
     balancer.add_peer(2, site=2, now_ns=0)
     for first in range(0, 8000, 8):
         members = tuple(MemberInfo(100 + n, 1, b"x" * 64, (n,)) for n in range(first, first + 8))
-        balancer.receive(2, ExchangeMessage(True, (), members).pack(), MS)
+        balancer.receive(2, ExchangeMessage(True, (), members).pack(), MILLISECOND)
         balancer.take_actions()
     assert len(balancer._membership._known_addresses) <= 256
     assert len(balancer._membership.members) == 1, "hearsay is no member"
@@ -139,11 +139,11 @@ def test_a_peer_that_left_is_replaced():
 
 
 def test_a_catalogue_of_1000_models_is_found_where_it_is_held():
-    catalogue = {1_000_003 * n + 17: MS for n in range(1, 1001)}
+    catalogue = {1_000_003 * n + 17: MILLISECOND for n in range(1, 1001)}
     models = list(catalogue)
     net = Net()
     net.delivers = True
-    net.add(1, Machine({6: MS}))
+    net.add(1, Machine({6: MILLISECOND}))
     for number in range(2, 22):
         held = {m: catalogue[m] for m in models[(number - 2) * 4 : (number - 1) * 4]}
         net.add(number, Machine(held, catalogue=catalogue))
@@ -151,7 +151,7 @@ def test_a_catalogue_of_1000_models_is_found_where_it_is_held():
     for index in range(80):
         deadline = net.now + SECOND
         net.place(1, a_group(index, model=models[index], captured_ns=net.now, deadline_ns=deadline))
-        net.run(net.now + 30 * MS)
+        net.run(net.now + 30 * MILLISECOND)
     right = {d.group.id: 2 + d.group.id // 4 for d in net.of(SendGroup, 1)}
     assert len(right) == 80
     assert all(d.peer == right[d.group.id] for d in net.of(SendGroup, 1))
@@ -159,11 +159,11 @@ def test_a_catalogue_of_1000_models_is_found_where_it_is_held():
 
 def test_a_model_among_sixty_of_a_peer_is_known_to_be_there():
     net = Net()
-    net.add(1, Machine({5: 10_000 * MS}))
-    net.add(2, Machine(dict.fromkeys((*range(100, 159), 5), 20 * MS)))
+    net.add(1, Machine({5: 10_000 * MILLISECOND}))
+    net.add(2, Machine(dict.fromkeys((*range(100, 159), 5), 20 * MILLISECOND)))
     net.run(2 * SECOND)
     net.place(1, a_group(model=5, deadline_ns=3 * SECOND))
-    net.run(2 * SECOND + 100 * MS)
+    net.run(2 * SECOND + 100 * MILLISECOND)
     assert [action.peer for action in net.of(SendGroup, 1)] == [2]
 
 

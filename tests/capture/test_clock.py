@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgesdk.capture.clock import ArrivalClock, Backoff, MediaTime, Pace, PacketClock
+from edgesdk.capture.clock import ArrivalClock, MediaTime, Pace, PacketClock
+from edgesdk.support.backoff import Backoff
 
 MS = 1_000_000
 

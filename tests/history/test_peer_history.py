@@ -15,7 +15,8 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError
 from edgesdk.history.retention.deletion import forget_span
-from edgesdk.history.store.archive import SECOND, Archive
+from edgesdk.history.store.archive import Archive
+from edgesdk.support.time_units import SECOND
 from tests.history.scenes import record
 from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
 

@@ -16,13 +16,13 @@ import pytest
 
 from edgesdk.capture import CameraState, CameraStatus, parse_source
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
-from edgesdk.capture.recording.files import locked_folder
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.recording.writer import RecordingWriter
 from edgesdk.capture.supervisor import _Camera, _tell_recording
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.store.hour_files import hour_files
 from edgesdk.history.store.values import ValueWriter
+from edgesdk.support.locks import locked_folder
 from tests.history.test_faults import jpeg
 from tests.waiting import wait_for
 

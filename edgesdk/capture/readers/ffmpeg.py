@@ -18,6 +18,7 @@ from edgesdk.capture.readers.ffmpeg_open import capture_error, listening, open_c
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
+from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 __all__ = ["FFmpegReader"]
 
-SECOND = 1_000_000_000
 # Consecutive packets without a frame after which a stream is considered invalid. A real camera's
 # GOP has at most a few hundred frames, and those before the first keyframe cannot be decoded.
 GARBAGE_PACKETS = 600

@@ -17,10 +17,10 @@ from edgesdk.capture.frames import DecodedPicture, Reader, Silent
 from edgesdk.capture.source import Source
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import CaptureError
+from edgesdk.support.time_units import SECOND
 
 __all__ = ["open_pipeline"]
 
-SECOND = 1_000_000_000
 TAIL = "videoconvert ! video/x-raw,format=BGR"
 # A Jetson's camera and decoders output to memory that only NVIDIA's elements can read.
 _NVIDIA = re.compile(r"\b(nvarguscamerasrc|nvv4l2decoder|nvv4l2camerasrc|memory:NVMM)\b")

@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 from edgesdk.capture.frames import DecodedPicture
 from edgesdk.capture.source import Source
 from edgesdk.core.ring import ColourRange, ColourSpace
+from edgesdk.support.time_units import SECOND
 
 __all__ = ["SyntheticReader", "SyntheticScene", "read_index", "scene"]
 
-SECOND = 1_000_000_000
 OBJECTS = 4
 CELL = 4
 BITS = 16

@@ -7,12 +7,8 @@ about 20 s, named by the minute and second of their first frame (``26-05.248.mp4
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import os
 import re
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -61,18 +57,3 @@ def video_tag(file_ms: int) -> str:
     """Returns the comment in a video file's header that proves that edgesdk wrote it under this
     name. Its length is constant."""
     return f"edgesdk {video_name(file_ms)}"
-
-
-@contextlib.contextmanager
-def locked_folder(folder: Path) -> Iterator[None]:
-    """Locks *folder* against other threads and processes. Raises OSError.
-
-    This keeps a rewrite of an hour's file from losing a concurrent append.
-    """
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        with contextlib.suppress(OSError):  # some network file systems have no locks
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)

@@ -17,10 +17,10 @@ from edgesdk.capture.recording.files import (
     FRAME_ROW,
     FRAMES_FILE,
     HOUR_MS,
-    locked_folder,
     video_name,
     video_tag,
 )
+from edgesdk.support.locks import locked_folder
 
 QUEUE_BYTES = 32 << 20
 """Video that may wait for the disk: about a minute of a 4 Mbit/s stream."""

@@ -28,6 +28,7 @@ from edgesdk.cluster.pki.credentials import (
 )
 from edgesdk.cluster.pki.renewal_policy import OnlineAuthority, is_due
 from edgesdk.errors import BundleError, EdgeError, PeerError
+from edgesdk.support.backoff import Backoff
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ class CertificateKeeper:
         self._upkeep_key: object = None
         self._early_since: float | None = None
         self._asked_s, self._pause_s = float("-inf"), 0.0
+        self._backoff = Backoff(first=_FIRST_RETRY_S, cap=_RETRY_S)
         self._asked_of: set[Address] = set()
         self._announced = credentials.keys, True
         self._failure = ""  # why the last renewal or reload failed
@@ -212,6 +214,7 @@ class CertificateKeeper:
         urgent = rejected or bool(own.problem(now))
         if own.is_revoked or not (urgent or is_due(own.certificate, now)):
             self._pause_s, self._skew = 0.0, ""
+            self._backoff.reset()
             return
         candidates = self._candidates()
         longest = _URGENT_RETRY_S if urgent else _RETRY_S
@@ -219,7 +222,7 @@ class CertificateKeeper:
         if time.monotonic() - self._asked_s < min(self._pause_s, longest) and not is_new:
             return
         self._asked_s, self._asked_of = time.monotonic(), set(candidates)
-        self._pause_s = min(_RETRY_S, max(_FIRST_RETRY_S, 2 * self._pause_s))
+        self._pause_s = self._backoff.next()
         for address in candidates:
             if self._closed.is_set() or self._ask_one(address):
                 return

@@ -47,6 +47,7 @@ from edgesdk.cluster.pki.credentials import (
     write_whole,
 )
 from edgesdk.errors import BundleError, UsageError
+from edgesdk.support.locks import open_locked
 from edgesdk.support.stores import check_document
 
 REGISTRY_FORMAT = 1
@@ -431,14 +432,11 @@ def _has_joined() -> bool:
 @contextlib.contextmanager
 def locked(folder: Path) -> Iterator[None]:
     """Lets one process at a time into the block for *folder*. Raises BundleError."""
-    import fcntl
-
     try:
-        descriptor = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = open_locked(folder / ".lock", wait=True)
     except OSError as error:
         raise BundleError(f"{folder}: {error.strerror}") from None
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
     finally:
         os.close(descriptor)

@@ -22,20 +22,21 @@ from edgesdk.cluster.transport.connection import (
 )
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import Cause, PeerError
+from edgesdk.support.backoff import backoff_delay
+from edgesdk.support.time_units import SECOND
 
-_SECOND = 1_000_000_000
 _CONNECT_SECONDS = 1.5
 _MAX_DIALS, _MAX_FAILURES = 128, 256
 _LOOK_UP_SECONDS = 30.0
 _FIRST_NS = 200_000_000
-_LONGEST_NS = 8 * _SECOND
-_HURRY_NS = 2 * _SECOND
-_HINT_NS = 15 * 60 * _SECOND
+_LONGEST_NS = 8 * SECOND
+_HURRY_NS = 2 * SECOND
+_HINT_NS = 15 * 60 * SECOND
 _MAX_HINTS = 1024
 
 # Causes that need an administrator's action, so retrying soon is pointless.
 _HOPELESS: frozenset[Cause] = frozenset({"another cluster", "removed", "expired", "protocol"})
-_HOPELESS_NS = 30 * _SECOND
+_HOPELESS_NS = 30 * SECOND
 
 
 class DialFailure(NamedTuple):
@@ -156,10 +157,15 @@ def look_up(
 @dataclass(slots=True)
 class _Try:
     due_ns: int
-    wait_ns: int = _FIRST_NS
+    attempts: int = 0
     until_ns: int | None = None  # None: no limit
     dialled: bool = False
     hopeless: bool = False
+
+    @property
+    def wait_ns(self) -> int:
+        """Returns the delay that follows the next attempt."""
+        return int(backoff_delay(self.attempts + 1, _FIRST_NS, _LONGEST_NS))
 
 
 class DialSchedule:
@@ -195,7 +201,7 @@ class DialSchedule:
         for entry in map(self._tries.__getitem__, ready):
             entry.dialled = True
             entry.due_ns = now_ns + int(entry.wait_ns * self._rng.uniform(0.8, 1.2))
-            entry.wait_ns = min(_LONGEST_NS, entry.wait_ns * 2)
+            entry.attempts += 1
         return ready
 
     def failed(self, address: Address, cause: Cause, now_ns: int) -> None:
@@ -221,11 +227,11 @@ class DialSchedule:
             self._hurried_ns = now_ns
             for other in self._tries.values():
                 if not other.hopeless:
-                    other.due_ns, other.wait_ns = min(other.due_ns, now_ns), _FIRST_NS
+                    other.due_ns, other.attempts = min(other.due_ns, now_ns), 0
         if entry.until_ns is not None:
             del self._tries[address]
         else:
-            entry.wait_ns, entry.hopeless = _FIRST_NS, False
+            entry.attempts, entry.hopeless = 0, False
 
     def forget(self, address: Address) -> None:
         self._tries.pop(address, None)

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from edgesdk.cluster.transport.connection import PING, PONG, Address, MessageLink
+from edgesdk.support.time_units import SECOND
 
-_SECOND = 1_000_000_000
-_PING_NS, _SILENCE_NS = 3 * _SECOND, 20 * _SECOND
+_PING_NS, _SILENCE_NS = 3 * SECOND, 20 * SECOND
 _MAX_STANDBY = 64
 
 

@@ -11,14 +11,16 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
+from edgesdk.support.backoff import backoff_delay
+from edgesdk.support.time_units import SECOND
+
 log = logging.getLogger(__name__)
 
-_SECOND = 1_000_000_000
-_WINDOW_NS = 10 * _SECOND
+_WINDOW_NS = 10 * SECOND
 _TOO_MANY = 20
-_BAN_NS = 30 * _SECOND
-_LONGEST_BAN_NS = 600 * _SECOND
-_LOG_NS = 30 * _SECOND
+_BAN_NS = 30 * SECOND
+_LONGEST_BAN_NS = 600 * SECOND
+_LOG_NS = 30 * SECOND
 _KEPT = 1024
 # Each request costs a reply from the control traffic budget that this node's own groups need.
 _MESSAGES_A_SECOND, _AT_ONCE = 200, 100
@@ -35,7 +37,7 @@ class _Record:
     began_ns: int = -_WINDOW_NS
     lately: int = 0
     banned_until_ns: int = 0
-    ban_ns: int = _BAN_NS
+    bans: int = 0
     ignored: int = 0
 
 
@@ -99,9 +101,10 @@ class PeerBanList:
             ban = record.lately >= _TOO_MANY and not record.banned_until_ns
             words = what if record.unlogged == 1 else f"{what} ({record.unlogged} times)"
             if ban:
-                words += f"; banned for {record.ban_ns // _SECOND} s"
-                record.banned_until_ns = now_ns + record.ban_ns
-                record.ban_ns = min(2 * record.ban_ns, _LONGEST_BAN_NS)
+                record.bans += 1
+                ban_ns = int(backoff_delay(record.bans, _BAN_NS, _LONGEST_BAN_NS))
+                words += f"; banned for {ban_ns // SECOND} s"
+                record.banned_until_ns = now_ns + ban_ns
             tell = ban or now_ns - record.logged_ns >= _LOG_NS
             if tell:
                 record.logged_ns, record.unlogged = now_ns, 0
@@ -142,7 +145,7 @@ class TokenBucket:
     __slots__ = ("_burst", "_last_ns", "_level", "_rate")
 
     def __init__(self, rate: float, burst: float, now_ns: int) -> None:
-        self._rate = rate / _SECOND
+        self._rate = rate / SECOND
         self._burst = burst
         self._level = burst
         self._last_ns = now_ns

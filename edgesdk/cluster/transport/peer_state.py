@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from edgesdk.cluster.transport.connection import Address, MessageLink
+from edgesdk.support.time_units import SECOND
 
-_SECOND = 1_000_000_000
 _UNHEARD_NS = 200_000_000
 
 
@@ -37,9 +37,9 @@ class TransportLimits:
     """
 
     max_peers: int = 256
-    keepalive_ns: int = 5 * _SECOND
-    silence_ns: int = 12 * _SECOND
-    idle_ns: int = 30 * _SECOND
+    keepalive_ns: int = 5 * SECOND
+    silence_ns: int = 12 * SECOND
+    idle_ns: int = 30 * SECOND
 
 
 @dataclass(eq=False, slots=True)

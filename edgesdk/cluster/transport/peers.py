@@ -41,25 +41,24 @@ from edgesdk.cluster.transport.loop import SocketLoop
 from edgesdk.cluster.transport.peer_state import Peer, PeerState, TransportLimits
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import MalformedMessage, PeerError
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _log = logging.getLogger(__name__)
 
 _NUMBER = struct.Struct("!Q")
 
-_MS = 1_000_000
-_SECOND = 1_000 * _MS
-_LATE_NS = 20 * _MS
-_TICK_NS, _BUSY_TICK_NS = 250 * _MS, 20 * _MS
+_LATE_NS = 20 * MILLISECOND
+_TICK_NS, _BUSY_TICK_NS = 250 * MILLISECOND, 20 * MILLISECOND
 # A peer whose connection broke is considered gone unless it reconnects within _BROKEN_NS. If its
 # port still accepts connections, it is busy or connections are being reset, so it gets the
 # handshake timeout.
-_BROKEN_NS, _REDIAL_NS = 300 * _MS, 10 * _MS
-_LISTENING_NS = int(HANDSHAKE_SECONDS * _SECOND)
+_BROKEN_NS, _REDIAL_NS = 300 * MILLISECOND, 10 * MILLISECOND
+_LISTENING_NS = int(HANDSHAKE_SECONDS * SECOND)
 # TCP backs off exponentially between retransmissions, so a second connection recovers sooner.
-_BESIDE_NS = 250 * _MS
-_SPARE_NS = 1 * _SECOND
-_EXPIRY_NS = 30 * _SECOND
-_LIST_NS = 5 * _SECOND
+_BESIDE_NS = 250 * MILLISECOND
+_SPARE_NS = 1 * SECOND
+_EXPIRY_NS = 30 * SECOND
+_LIST_NS = 5 * SECOND
 _IDLE_PATIENCE = 12
 _WORTH_REDIALLING = {"silent", "not listening", "restarted"}
 
@@ -219,7 +218,7 @@ class PeerLinks:
         while not self._ended.is_set():
             due = self._next_ns if timer_ns is None else min(self._next_ns, timer_ns)
             wait_ns = 0 if self._woken else max(0, due - time.monotonic_ns())
-            ready = self._loop.wait(wait_ns / _SECOND)
+            ready = self._loop.wait(wait_ns / SECOND)
             if self._ended.is_set():
                 break
             now = time.monotonic_ns()
@@ -250,7 +249,7 @@ class PeerLinks:
             return call(*arguments)
         except Exception:
             _log.exception("unexpected error in the cluster transport (a bug in edgesdk)")
-            return time.monotonic_ns() + _SECOND
+            return time.monotonic_ns() + SECOND
 
     def _excuse(self, late_ns: int) -> None:
         """Extends all peers' timeouts by the duration of this node's own stall."""
@@ -498,7 +497,9 @@ class PeerLinks:
                 self._leave(state, "expired")
         following = now + (_BUSY_TICK_NS if busy else _TICK_NS)
         dial_ns = self._dialer.schedule.next_ns()
-        self._next_ns = following if dial_ns is None else min(following, max(dial_ns, now + _MS))
+        self._next_ns = (
+            following if dial_ns is None else min(following, max(dial_ns, now + MILLISECOND))
+        )
 
     def _look_at(self, state: PeerState, now: int) -> bool:
         """Checks whether a peer is alive, and returns whether to check again soon."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,6 +21,7 @@ from edgesdk.fleet.portal.jobs.on_launched_machines import Rental
 from edgesdk.fleet.portal.jobs.supervisor import Jobs
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.models import ModelRegistry
+from edgesdk.support.locks import locked_file
 from edgesdk.support.web.server import HttpServer
 
 __all__ = ["run_portal"]
@@ -74,8 +74,7 @@ def _occupy(folder: Path, stack: ExitStack) -> None:
     """Locks *folder*, because two portals would start each job twice."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = stack.enter_context((folder / "lock").open("w"))
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        stack.enter_context(locked_file(folder / "lock", wait=False))
     except BlockingIOError:
         raise PortalError(
             f"another portal is running in {folder}: stop it, or choose another folder"

@@ -5,18 +5,13 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-import os
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import IO
 
 import msgspec
 
@@ -30,13 +25,10 @@ from edgesdk.fleet.profiling.profiler_node import Muted, Ready, Second, Task
 from edgesdk.graph import compile_applications
 from edgesdk.inference.host import cores, processor
 from edgesdk.models import ModelRegistry
+from edgesdk.support.child import Child, ChildFailure
 from edgesdk.support.files import write_atomically
 from edgesdk.support.redaction import redact
 
-_START = (
-    "import sys; sys.path = [p for p in sys.path if p];"
-    "from edgesdk.fleet.profiling.profiler_node import main; sys.exit(main())"
-)
 _WARM_SECONDS = 2
 _LEAST_FRAMES = 50
 _MOST_TIMES = 3
@@ -183,45 +175,22 @@ class Profiler:
             fps=fps,
             config=self.config,
         )
-        reader, writer = os.pipe()  # not standard output, to which the application may print
-        with (
-            open(reader, "rb") as replies,
-            open(writer, "wb") as theirs,
-            tempfile.TemporaryFile() as errors,
-            subprocess.Popen(
-                [sys.executable, "-c", _START, str(writer)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=errors,
-                pass_fds=[writer],
-            ) as process,
-        ):
-            theirs.close()
-            assert process.stdin is not None
-            try:
-                process.stdin.write(msgspec.json.encode(task) + b"\n")
-                process.stdin.flush()
-                yield _lines(process, replies, errors)
-            finally:
-                process.stdin.close()
-                try:
-                    process.wait(5)
-                except subprocess.TimeoutExpired:
-                    process.kill()
+        with closing(Child("edgesdk.fleet.profiling.profiler_node:run")) as child:
+            child.send(msgspec.json.encode(task))
+            yield _reports(child)
 
 
-def _lines(
-    process: subprocess.Popen[bytes], replies: IO[bytes], errors: IO[bytes]
-) -> Iterator[Ready | Second]:
-    for line in replies:
-        if line.startswith(b'{"schema"'):
-            raise EdgeError(json.loads(line)["error"]["message"])
-        said: Ready | Second = msgspec.json.decode(line, type=Ready | Second)
-        yield said
-    code = process.wait(5)
-    errors.seek(max(0, errors.tell() - 2048))
-    last = errors.read(2048).decode(errors="replace").strip().splitlines()[-1:]
-    raise EdgeError(redact(f"the test run's process exited with code {code}: {''.join(last)}"))
+def _reports(child: Child) -> Iterator[Ready | Second]:
+    """Yields the reports of a test run, until it fails. Raises EdgeError."""
+    while True:
+        try:
+            reply = child.receive()
+        except ChildFailure as failure:
+            ending = f"code {failure.exit_code}: {failure.last_error}"
+            raise EdgeError(redact(f"the test run's process exited with {ending}")) from None
+        if reply.startswith(b'{"schema"'):
+            raise EdgeError(json.loads(reply)["error"]["message"])
+        yield msgspec.json.decode(reply, type=Ready | Second)
 
 
 def _summed(seconds: Sequence[Second], streams: int, fps: float, apps: int) -> ResourceUse:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +22,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.graph import Application, load_application
 from edgesdk.graph.application import BuiltApplication
 from edgesdk.inference.host import cpu_seconds, helpers
+from edgesdk.support.child import send_reply, wait_for_close
 from edgesdk.support.records import encode_line, error_document
 
 _TICK_S = 1.0
@@ -85,22 +85,16 @@ class Muted(Application[Any]):
         )
 
 
-def main() -> int:
-    """Runs the task on standard input, and reports to the descriptor on the command line."""
-    descriptor = int(sys.argv[1])
-    os.set_inheritable(descriptor, False)
-    with open(descriptor, "wb") as replies:
+def run(request: bytes) -> None:
+    """Runs a :class:`Task` and sends its reports, until the parent closes the channel."""
 
-        def report(document: object) -> None:
-            replies.write(encode_line(document))
-            replies.flush()
+    def report(document: object) -> None:
+        send_reply(encode_line(document))
 
-        try:
-            _run(msgspec.json.decode(sys.stdin.buffer.readline(), type=Task), report)
-        except EdgeError as error:
-            report(error_document(error))
-            return error.exit_code
-    return 0
+    try:
+        _run(msgspec.json.decode(request, type=Task), report)
+    except EdgeError as error:
+        report(error_document(error))
 
 
 def _run(task: Task, report: Callable[[object], None]) -> None:
@@ -113,7 +107,7 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
     ended = threading.Event()
 
     def wait_for_the_end() -> None:
-        sys.stdin.buffer.read()
+        wait_for_close()
         ended.set()
 
     threading.Thread(target=wait_for_the_end, daemon=True).start()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, runtime_checkable
 
-from edgesdk.capture.clock import Backoff
+from edgesdk.support.backoff import Backoff
 
 _AT_ONCE = 8
 
@@ -122,7 +122,7 @@ class LaunchBackoff:
         return self._clock() < self._until.get(kind, float("-inf"))
 
     def failed(self, kind: str) -> None:
-        wait = self._waits.setdefault(kind, Backoff(lambda: 0.0, first=1.0, cap=60.0))
+        wait = self._waits.setdefault(kind, Backoff(first=1.0, cap=60.0))
         self._until[kind] = self._clock() + wait.next()
 
     def succeeded(self, kind: str) -> None:

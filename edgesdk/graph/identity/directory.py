@@ -16,8 +16,8 @@ import numpy as np
 
 from edgesdk.graph.identity.similarity import PersonSimilarity, Vector
 from edgesdk.graph.identity.travel import TravelTimes
+from edgesdk.support.time_units import SECOND
 
-SECOND = 1_000_000_000
 # Embeddings are rationed by a token bucket: while people are in view, a camera earns tokens at this
 # interval and saves some for bursts of arrivals.
 _EARNED_NS, _SAVED = 17 * SECOND // 10, 5.0

@@ -15,13 +15,13 @@ from typing import BinaryIO, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from edgesdk.capture.recording.files import locked_folder
 from edgesdk.errors import HistoryError
 from edgesdk.history.events.result_columns import PackedResults, columns_of, decode_lines
 from edgesdk.history.events.summary import EventSummary, highest, joined, summarise
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
 from edgesdk.history.store.hour_folders import results_of
 from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import locked_folder
 
 OUTLINE_PEAK_US = 300_000_000
 """The resolution of the object counts in a header."""

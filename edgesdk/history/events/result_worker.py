@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,11 +22,10 @@ from edgesdk.history.events.cache import (
 )
 from edgesdk.history.events.result_columns import ask_reader
 from edgesdk.history.store.line_types import line_types
+from edgesdk.support.child import Child
 
 # Fewer new results than this are read when they are requested.
 _BEHIND_BYTES = 256 << 10
-# `-m` would put the working directory first in the path.
-_REFRESH = f"import sys; sys.path = [p for p in sys.path if p]; from {__name__} import main; main()"
 
 
 class _Summarise(msgspec.Struct, tag=True):
@@ -71,12 +68,12 @@ class CacheRefresher:
     """Updates event caches ahead of requests, in a subprocess of low priority. For one thread."""
 
     def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Child | None = None
         self._current: dict[str, int] = {}  # the modification times of folders that need nothing
 
     def start(self, folders: Sequence[str]) -> None:
         """Starts on those hours' *folders* that need it, in order, unless it is still busy."""
-        if self._process is not None and self._process.poll() is None:
+        if self._process is not None and self._process.is_running:
             return
         known, self._current = self._current, {}
         for at, folder in enumerate(folders):
@@ -93,15 +90,11 @@ class CacheRefresher:
     def close(self) -> None:
         """Ends the subprocess."""
         if self._process is not None:
-            self._process.kill()
-            with suppress(subprocess.TimeoutExpired):
-                self._process.wait(0.2)
+            self._process.kill(wait_s=0.2)
 
     def _launch(self, folders: list[str]) -> None:
-        self._process = subprocess.Popen([sys.executable, "-c", _REFRESH], stdin=subprocess.PIPE)
-        assert self._process.stdin is not None
-        with self._process.stdin as pipe:
-            pipe.write(msgspec.json.encode(_Refresh(folders, os.getpid())))
+        self._process = Child(f"{__name__}:_refresh", priority="low", share_stderr=True)
+        self._process.start(msgspec.json.encode(_Refresh(folders, os.getpid())))
 
 
 def _summarise(data: bytes) -> bytes:
@@ -120,10 +113,8 @@ def _summarise(data: bytes) -> bytes:
     return msgspec.json.encode(answer)
 
 
-def main() -> None:
-    """Updates the caches that standard input names."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Refresh)
-    os.nice(10)
+def _refresh(data: bytes) -> None:
+    request = msgspec.json.decode(data, type=_Refresh)
     for folder in request.folders:
         if os.getppid() != request.parent:
             return

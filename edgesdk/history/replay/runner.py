@@ -23,7 +23,7 @@ from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.stored_history import PastHistory
-from edgesdk.history.store.archive import HOUR_NS, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.values import ValueReader
 from edgesdk.runtime import Node
 from edgesdk.runtime.models.choice import compile_with_choices
@@ -31,10 +31,10 @@ from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import EXACT
+from edgesdk.support.time_units import DAY, HOUR
 
 # The cost of decoding and processing a frame, relative to skipping one.
 _DECODED = 20
-_DAY_NS = 24 * HOUR_NS
 _SOON_NS = 10_000_000_000
 
 
@@ -153,7 +153,7 @@ def _quick_ones(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]
     have none.
     """
     known = values.known(rows)
-    files = rows["utc_ns"] // HOUR_NS * 10**7 + rows["file_ms"]
+    files = rows["utc_ns"] // HOUR * 10**7 + rows["file_ms"]
     keys: NDArray[np.bool_] = rows["key"] & ~np.isin(files, files[known])
     chosen: NDArray[np.void] = rows[known | keys]
     return chosen
@@ -194,10 +194,8 @@ class _Selection:
                     )
                     last = 0, 0
                     # A day at a time: a week of a camera has fifteen million frames.
-                    for begin in range(start_ns, end_ns, _DAY_NS):
-                        rows = self._archive.pictures(
-                            self._camera, begin, min(end_ns, begin + _DAY_NS)
-                        )
+                    for begin in range(start_ns, end_ns, DAY):
+                        rows = self._archive.pictures(self._camera, begin, min(end_ns, begin + DAY))
                         last = _continue_ids(rows, last)
                         rows = _quick_ones(rows, values) if self._quick else rows
                         tell((begin - start_ns) / (end_ns - start_ns))

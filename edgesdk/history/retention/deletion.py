@@ -14,12 +14,12 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.recording.files import locked_folder, video_ms
+from edgesdk.capture.recording.files import video_ms
 from edgesdk.capture.recording.recorder import FILE_SECONDS
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.retention.housekeeping import log_deletion
 from edgesdk.history.sql.packing import forget_packed, packed_frames
-from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive, Hour
+from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
 from edgesdk.history.store.hour_files import (
     HourFiles,
@@ -32,6 +32,8 @@ from edgesdk.history.store.hour_files import (
 from edgesdk.history.store.ownership import FolderMark, read_mark
 from edgesdk.history.store.values import FrameKey, delete_values, stored_frames
 from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import locked_folder
+from edgesdk.support.time_units import HOUR, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -110,7 +112,7 @@ class _Eraser:
     def run(self, archive: Archive, folders: list[str]) -> Erasure:
         for name in folders:
             # Video that begins in the hour before may reach into the span.
-            since_ns = self._start_ns - 2 * HOUR_NS
+            since_ns = self._start_ns - 2 * HOUR
             hours = [h for h in archive.hours(name) if since_ns < h.begins_ns < self._end_ns]
             # The newest first: an hour's first frames are in the index of the one before.
             for hour, before in reversed(list(zip(hours, [None, *hours], strict=False))):
@@ -125,11 +127,11 @@ class _Eraser:
 
     def _erase(self, hour: Hour, before: Hour | None) -> None:
         files = hour_files(hour.folder)
-        whole = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR_NS <= self._end_ns
+        whole = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR <= self._end_ns
         rows = read_rows(hour.folder)
         rows = rows if files.frames else rows[:0]
         self._erase_video(hour, files, rows, whole)  # first, since it frees space on a full disk
-        if hour.begins_ns + HOUR_NS <= self._start_ns:
+        if hour.begins_ns + HOUR <= self._start_ns:
             return
         self._erasure.kept += map(str, files.foreign)
         if files.values:

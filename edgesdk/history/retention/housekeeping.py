@@ -13,16 +13,18 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.capture.recording.files import locked_folder, video_ms
+from edgesdk.capture.recording.files import video_ms
 from edgesdk.errors import HistoryError
 from edgesdk.history.retention.clock import ClockRecord, RetentionClock
 from edgesdk.history.retention.policy import Expiry, RetentionPlan, plan_retention
-from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive, Hour
+from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.hour_files import delete_files, hour_files, remove_if_empty
 from edgesdk.history.store.ownership import MARK_FILE, CameraFolders, FolderMark
 from edgesdk.support.durations import format_period, format_size, format_time
 from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import locked_folder
 from edgesdk.support.stores import check_document
+from edgesdk.support.time_units import HOUR, SECOND
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +177,7 @@ class Housekeeper:
             size = delete_files(files)
         if files:
             what = "results" if results else "video" if found.videos else "model outputs"
-            span = hour.begins_ns, hour.begins_ns + HOUR_NS
+            span = hour.begins_ns, hour.begins_ns + HOUR
             log_deletion(hour.camera, what, span, size, rule, level)
         remove_if_empty(hour.folder)
         return bool(files)

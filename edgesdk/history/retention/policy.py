@@ -11,8 +11,9 @@ from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple
 
 from edgesdk.history.retention.clock import RetentionClock
-from edgesdk.history.store.archive import HOUR_NS, SECOND, Hour
+from edgesdk.history.store.archive import Hour
 from edgesdk.history.store.ownership import FolderMark
+from edgesdk.support.time_units import HOUR, SECOND
 
 # The last file that begins in an hour ends after it.
 _OVERHANG_NS = 60 * SECOND
@@ -47,7 +48,7 @@ def plan_retention(
 ) -> RetentionPlan:
     """Returns what the node *owner* deletes of *hours*; *marks* are by the name of their folder."""
     aged = [
-        (clock.age_ns(hour.begins_ns, hour.begins_ns + HOUR_NS) - _OVERHANG_NS, hour, mark)
+        (clock.age_ns(hour.begins_ns, hour.begins_ns + HOUR) - _OVERHANG_NS, hour, mark)
         for hour in hours
         if (mark := marks.get(hour.camera)) and mark.belongs_to(owner, hour.camera)
     ]

@@ -13,8 +13,6 @@ from edgesdk.history.sql.result_sql import read_metadata, select_lines, select_p
 from edgesdk.history.sql.scope import Hours
 from edgesdk.history.store.column_types import common_type
 from edgesdk.history.store.hour_folders import (
-    DAY_NS,
-    HOUR_NS,
     application_of,
     days_of,
     hours_of,
@@ -22,6 +20,7 @@ from edgesdk.history.store.hour_folders import (
     results_of,
 )
 from edgesdk.history.store.line_types import LineTypes, OutputTypes, line_types
+from edgesdk.support.time_units import DAY, HOUR
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -81,7 +80,7 @@ class ResultCatalog:
         if days is None:
             return None
         starts = sorted(self.days, reverse=True)[:days]
-        return frozenset(at for day_ns in starts for at in range(day_ns, day_ns + DAY_NS, HOUR_NS))
+        return frozenset(at for day_ns in starts for at in range(day_ns, day_ns + DAY, HOUR))
 
     def applications(self, hours: Hours) -> list[str]:
         """Returns the names of the applications with results in *hours*."""
@@ -114,7 +113,7 @@ class ResultCatalog:
             else:
                 yield from ((app, file) for app in self._line_types(file).apps)
         days = self.days.keys()
-        for day_ns in sorted(days if hours is None else days & {h - h % DAY_NS for h in hours}):
+        for day_ns in sorted(days if hours is None else days & {h - h % DAY for h in hours}):
             folders = (hour for day in self.days[day_ns] for hour in hours_of(day_ns, day))
             for hour_ns, folder in sorted(folders):
                 if hours is None or hour_ns in hours:

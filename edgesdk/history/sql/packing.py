@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from edgesdk.capture.recording.files import locked_folder
 from edgesdk.errors import HistoryError
 from edgesdk.history.sql.result_sql import (
     CAPTURED,
@@ -46,6 +45,7 @@ from edgesdk.history.store.hour_files import is_results_file
 from edgesdk.history.store.hour_folders import results_of
 from edgesdk.history.store.line_types import decode_json, line_types
 from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import locked_folder
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection

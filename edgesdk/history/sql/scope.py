@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.history.store.column_types import sql_text
-from edgesdk.history.store.hour_folders import HOUR_NS
+from edgesdk.support.time_units import HOUR
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -35,7 +35,7 @@ _CONSTANT_FUNCTION = re.compile(
 )
 _KEYWORD_FUNCTIONS = {"current_date", "current_timestamp", "localtimestamp"}
 _PLAIN_TABLE_FUNCTIONS = {"unnest", "range", "generate_series", "json_each", "json_tree"}
-_QUARTER_US = HOUR_NS // 4000
+_QUARTER_US = HOUR // 4000
 
 
 def both(first: Hours, second: Hours) -> Hours:
@@ -230,7 +230,7 @@ class _Conditions:
             ).fetchall()
         except duckdb.Error:  # the query itself reports it
             return None
-        return frozenset(number * HOUR_NS for (number,) in rows)
+        return frozenset(number * HOUR for (number,) in rows)
 
 
 def _has_one_monotonic(operands: list[_Node], is_time: _IsTime) -> bool:

@@ -18,20 +18,19 @@ from edgesdk.capture.recording.recorder import FRAME_ROW, FRAMES_FILE, video_nam
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE
 from edgesdk.history.store.hour_files import read_rows
-from edgesdk.history.store.hour_folders import HOUR_NS as HOUR_NS
-from edgesdk.history.store.hour_folders import SECOND as SECOND
 from edgesdk.history.store.hour_folders import days_of, hours_of, names_in, results_of
 from edgesdk.history.store.ownership import HISTORY_VERSION, MARK_FILE
 from edgesdk.history.store.values import VALUES_FILE, last_incarnation, sample_incarnations
 from edgesdk.support.durations import parse_time
 from edgesdk.support.stores import check_document, check_folder
+from edgesdk.support.time_units import HOUR, SECOND
 
 # A video file belongs to the hour in which it starts and may extend beyond it. Files from other
 # NVRs last up to an hour.
-_OVERLAP_NS = HOUR_NS
+_OVERLAP_NS = HOUR
 _GAP_NS = 10 * SECOND
 # The periods of a longer time range are found from file names: indexes have megabytes per hour.
-_EXACT_NS = 2 * HOUR_NS
+_EXACT_NS = 2 * HOUR
 _USUAL_FILE_NS = 30 * SECOND
 _SAME_CLOCK_NS = 30_000_000_000
 
@@ -114,7 +113,7 @@ class Archive:
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> list[Path]:
         """Returns the files with the results of all applications, the oldest first; those of whole
         hours, from *start_ns* up to *end_ns*."""
-        hours = (hour for hour in self.hours() if start_ns - HOUR_NS < hour.begins_ns < end_ns)
+        hours = (hour for hour in self.hours() if start_ns - HOUR < hour.begins_ns < end_ns)
         return [Path(file) for hour in hours for _, file in results_of(str(hour.folder))]
 
     def verdicts(self) -> list[Path]:
@@ -159,7 +158,7 @@ class Archive:
         best: int | None = None
         hours = sorted(self.hours(camera), key=lambda hour: abs(hour.begins_ns - utc_ns))
         for hour in hours:
-            if best is not None and abs(hour.begins_ns - utc_ns) > abs(best - utc_ns) + 2 * HOUR_NS:
+            if best is not None and abs(hour.begins_ns - utc_ns) > abs(best - utc_ns) + 2 * HOUR:
                 break
             times = _stored_rows(hour, 0, 1 << 62)["utc_ns"]
             if len(times):
@@ -178,7 +177,7 @@ class Archive:
         ]
         if not found:
             return start_ns, start_ns
-        return max(start_ns, found[0]), min(end_ns, found[-1] + HOUR_NS + _OVERLAP_NS)
+        return max(start_ns, found[0]), min(end_ns, found[-1] + HOUR + _OVERLAP_NS)
 
     def pictures(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
         """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
@@ -205,7 +204,7 @@ class Archive:
 
     def _hours_of(self, camera: str, start_ns: int, end_ns: int) -> list[Hour]:
         """Returns the hours whose files may reach into the period."""
-        since_ns = start_ns - HOUR_NS - _OVERLAP_NS
+        since_ns = start_ns - HOUR - _OVERLAP_NS
         found = sorted(one for one in self.hour_paths(camera) if since_ns < one[0] < end_ns)
         return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in found]
 
@@ -244,16 +243,16 @@ def _last_ns(hour: Hour) -> int:
         index = hour.folder / FRAMES_FILE
         offset = (index.stat().st_size // FRAME_ROW.itemsize - 1) * FRAME_ROW.itemsize
         last_ns = int(np.fromfile(index, FRAME_ROW, 1, offset=offset)["utc_ns"][0])
-        if last_ns >= hour.begins_ns + HOUR_NS - _USUAL_FILE_NS:
+        if last_ns >= hour.begins_ns + HOUR - _USUAL_FILE_NS:
             return last_ns
     return 1 << 62
 
 
 def _reaches(hour: Hour, start_ns: int) -> bool:
     """Returns whether *hour* may have frames from *start_ns* on, without reading its index."""
-    if hour.begins_ns + HOUR_NS + _OVERLAP_NS <= start_ns:
+    if hour.begins_ns + HOUR + _OVERLAP_NS <= start_ns:
         return False
-    return hour.begins_ns + HOUR_NS >= start_ns or _last_ns(hour) >= start_ns - 2 * _USUAL_FILE_NS
+    return hour.begins_ns + HOUR >= start_ns or _last_ns(hour) >= start_ns - 2 * _USUAL_FILE_NS
 
 
 def _plausible_rows(hour: Hour) -> NDArray[np.void]:

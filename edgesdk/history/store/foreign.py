@@ -20,17 +20,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-from edgesdk.capture.recording.files import locked_folder
 from edgesdk.capture.recording.recorder import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.errors import UsageError
-from edgesdk.history.store.archive import HOUR_NS, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_files import read_rows
 from edgesdk.history.store.mediamtx import MAX_OFFSET_NS, parse_name, start_times
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import locked_folder
+from edgesdk.support.time_units import HOUR
 
 _FRIGATE = re.compile(r"(\d{4}-\d\d-\d\d)/(\d\d)/([^/]+)/(\d\d)\.(\d\d)\.mp4")  # UTC
-_MARGIN_NS = 2 * MAX_OFFSET_NS + HOUR_NS
+_MARGIN_NS = 2 * MAX_OFFSET_NS + HOUR
 
 
 class _File(NamedTuple):
@@ -57,7 +58,7 @@ def index_recordings(
     name = hashlib.sha256(str(root.absolute()).encode()).hexdigest()[:16]
     archive = Archive(state / "recordings" / name)
     next_of = {one.path: after for one, after in pairwise(files) if one.camera == after.camera}
-    wanted = [f for f in files if start_ns - HOUR_NS < f.begins_ns < end_ns]
+    wanted = [f for f in files if start_ns - HOUR < f.begins_ns < end_ns]
     archive.root.mkdir(parents=True, exist_ok=True)
     with locked_folder(archive.root):  # concurrent runs share the index
         begins = {str(file.path.absolute()): file.begins_ns for file in files if file.certain}
@@ -104,7 +105,7 @@ def _drop_misplaced(folder: Path, begins: Mapping[str, int]) -> None:
 
 
 def _link(camera: Path, begins_ns: int) -> Path:
-    return hour_folder(camera, begins_ns) / video_name(begins_ns % HOUR_NS // 1_000_000)
+    return hour_folder(camera, begins_ns) / video_name(begins_ns % HOUR // 1_000_000)
 
 
 def _safe(camera: str) -> str:
@@ -120,7 +121,7 @@ def _index(camera: Path, file: _File, after: _File | None) -> None:
     import av
 
     link = _link(camera, file.begins_ns)
-    folder, file_ms = link.parent, file.begins_ns % HOUR_NS // 1_000_000
+    folder, file_ms = link.parent, file.begins_ns % HOUR // 1_000_000
     if link.is_symlink():
         written = max(one.path.stat().st_mtime_ns for one in (file, after or file))
         if written <= link.lstat().st_mtime_ns:

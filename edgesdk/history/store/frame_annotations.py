@@ -8,7 +8,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from edgesdk.capture.recording.files import hour_folder, locked_folder
+from edgesdk.capture.recording.files import hour_folder
+from edgesdk.support.locks import locked_folder
 
 VERDICTS_FILE = "verdicts"
 _Name = Annotated[str, msgspec.Meta(max_length=100)]

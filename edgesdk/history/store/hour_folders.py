@@ -11,14 +11,13 @@ from collections.abc import Iterator
 from datetime import date
 from pathlib import Path
 
-SECOND = 1_000_000_000
-HOUR_NS = 3600 * SECOND
-DAY_NS = 24 * HOUR_NS
+from edgesdk.support.time_units import DAY, HOUR
+
 HISTORY_VERSION = 1
 """The format of a history folder and of all that is in it, except ``values.sqlite``."""
 
 _DAY = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
-_HOURS = {f"{hour:02}": hour * HOUR_NS for hour in range(24)}
+_HOURS = {f"{hour:02}": hour * HOUR for hour in range(24)}
 _PACKED = re.compile(r".+\.[0-9a-f]{8}\.parquet")
 
 
@@ -37,7 +36,7 @@ def days_of(camera_folder: str) -> Iterator[tuple[int, str]]:
             number = (date.fromisoformat(day) - date(1970, 1, 1)).days
         except ValueError:
             continue  # not written by edgesdk
-        yield number * DAY_NS, f"{camera_folder}/{day}"
+        yield number * DAY, f"{camera_folder}/{day}"
 
 
 def hours_of(day_ns: int, day_folder: str) -> Iterator[tuple[int, str]]:

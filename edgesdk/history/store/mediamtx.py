@@ -17,18 +17,18 @@ from typing import NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from edgesdk.errors import UsageError
+from edgesdk.support.time_units import SECOND
 
 __all__ = ["MAX_OFFSET_NS", "ZONE_VARIABLE", "Segment", "parse_name", "start_times"]
 
 log = logging.getLogger(__name__)
 
 ZONE_VARIABLE = "EDGESDK_RECORDINGS_TZ"
-_SECOND = 1_000_000_000
-MAX_OFFSET_NS = 14 * 3600 * _SECOND
+MAX_OFFSET_NS = 14 * 3600 * SECOND
 """The largest difference between a time zone and UTC."""
 
-_ZONE_STEP_NS = 900 * _SECOND
-_TOLERANCE_NS = 60 * _SECOND
+_ZONE_STEP_NS = 900 * SECOND
+_TOLERANCE_NS = 60 * SECOND
 _NAME = re.compile(
     r"(?P<camera>.+?)[/_-](?:(?P<unix>\d{10})|(?P<date>\d{4}[-/]?\d\d[-/]?\d\d)[_/T-]"
     r"(?P<time>\d\d[-/:]?\d\d[-:]?\d\d))(?:[-._](?P<micro>\d{6}))?"
@@ -62,7 +62,7 @@ def parse_name(root: Path, path: Path) -> Segment | None:
         except ValueError:
             return None
         seconds = int(at.timestamp())
-    named_ns = seconds * _SECOND + int(found["micro"] or 0) * 1000
+    named_ns = seconds * SECOND + int(found["micro"] or 0) * 1000
     return Segment(found["camera"], path, named_ns, bool(found["unix"] or found["zone"]))
 
 
@@ -92,9 +92,9 @@ def start_times(segments: Sequence[Segment]) -> list[int]:
             return known[segment]
         if known:
             return known[min(known, key=lambda other: abs(other.named_ns - segment.named_ns))]
-        seconds = segment.named_ns // _SECOND
+        seconds = segment.named_ns // SECOND
         wall = datetime.fromtimestamp(seconds, timezone.utc).replace(tzinfo=zone)
-        return (seconds - int(wall.timestamp())) * _SECOND
+        return (seconds - int(wall.timestamp())) * SECOND
 
     return [segment.named_ns - offset_ns(segment) for segment in segments]
 

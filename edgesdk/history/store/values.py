@@ -23,11 +23,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.recording.files import hour_folder, locked_folder
+from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, WireError
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.support.locks import locked_folder
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_version
+from edgesdk.support.time_units import HOUR
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +62,6 @@ _BATCH_SECONDS = 0.5
 _FRAMES = """
 SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
 """
-_HOUR_NS = 3600 * 1_000_000_000
 _TELL_SECONDS = 60.0
 
 
@@ -152,7 +153,7 @@ class ValueWriter:
             self._writing = len(entries)
             by_hour: dict[tuple[str, int], list[KeptValue]] = {}
             for entry in entries:
-                by_hour.setdefault((entry.camera, entry.utc_ns // _HOUR_NS), []).append(entry)
+                by_hour.setdefault((entry.camera, entry.utc_ns // HOUR), []).append(entry)
             for found in by_hour.values():
                 self._write(found)
             self._writing = 0
@@ -402,9 +403,9 @@ class ValueReader:
         """
         found = np.zeros(len(rows), np.bool_)
         frames = list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
-        hours = rows["utc_ns"] // _HOUR_NS
+        hours = rows["utc_ns"] // HOUR
         for hour in np.unique(hours).tolist():
-            database = self._open(hour_folder(self._camera, hour * _HOUR_NS))
+            database = self._open(hour_folder(self._camera, hour * HOUR))
             if database is not None:
                 stored = set(database.execute(_FRAMES))
                 at = np.flatnonzero(hours == hour)

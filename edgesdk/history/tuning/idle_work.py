@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,12 +20,13 @@ from edgesdk.config import Config, read_value
 from edgesdk.errors import EdgeError
 from edgesdk.graph import Application
 from edgesdk.history.replay.runner import node_of_the_past
-from edgesdk.history.store.archive import HOUR_NS, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.tuning.adaptation import judge_trials
 from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
 from edgesdk.runtime import Node
 from edgesdk.runtime.node_spec import resolve, state_directory
 from edgesdk.runtime.pipeline.ladders import write_ladders
+from edgesdk.support.time_units import HOUR
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ def renew_ladders(root: Path, config: Config) -> None:
             def open_node(compared: Application[Any], camera: str = camera) -> Iterator[Node]:
                 machine = Config(node=config.node)
                 excerpt = Excerpt(archive, _PICTURES)
-                span = now - HOUR_NS, now
+                span = now - HOUR, now
                 with node_of_the_past(excerpt, [compared], [camera], *span, config=machine) as node:
                     yield node
 
@@ -59,10 +59,10 @@ def renew_ladders(root: Path, config: Config) -> None:
                 log.info("%s has no new ladder: %s", camera, error)
 
 
-def main() -> None:
-    """Runs all idle work for the folder and configuration on the command line."""
-    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-    root = Path(sys.argv[1])
-    config = msgspec.json.decode(sys.argv[2], type=Config, dec_hook=read_value)
+def run(request: bytes) -> None:
+    """Runs all idle work. *request* is the history folder, a NUL, and the configuration as JSON."""
+    folder, _, settings = request.partition(b"\0")
+    root = Path(os.fsdecode(folder))
+    config = msgspec.json.decode(settings, type=Config, dec_hook=read_value)
     judge_trials(root, config.node)
     renew_ladders(root, config)

@@ -22,7 +22,7 @@ from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.ladders import JITTER, Ladder, MeasuredRung, Others, SceneSummary, comparison
-from edgesdk.history.store.archive import SECOND, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.card import size_of
 from edgesdk.runtime import Node
@@ -31,6 +31,7 @@ from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.pipeline.ladders import read_ladders
 from edgesdk.runtime.pipeline.results import FrameResult
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)

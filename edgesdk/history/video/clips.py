@@ -15,13 +15,14 @@ import numpy as np
 
 from edgesdk.capture.recording.files import video_name
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.store.archive import SECOND, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder
 from edgesdk.history.video.frame_times import FrameTimes
 from edgesdk.history.video.frames import displayed_size
 from edgesdk.history.video.open_gop import preceding_gop
 from edgesdk.history.video.overlay import Overlay
 from edgesdk.support.durations import format_time
+from edgesdk.support.time_units import SECOND
 
 PLAYABLE = ("h264", "hevc", "av1", "vp9")
 """The codecs that ordinary players accept in MP4."""

@@ -12,7 +12,7 @@ from typing import BinaryIO, NamedTuple
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.history.events.cache import result_files
 from edgesdk.history.events.result_columns import ResultLine, decode_lines, read_packed
-from edgesdk.history.store.archive import HOUR_NS, SECOND
+from edgesdk.support.time_units import HOUR, SECOND
 
 HOLD_MS = 2000
 """How long a frame's boxes stay visible if no later frame was analysed."""
@@ -42,7 +42,7 @@ def results_between(camera: Path, start_ns: int, end_ns: int) -> dict[str, list[
     """Returns the results in the *camera* folder by application, in order. Raises HistoryError."""
     found: dict[str, list[ResultLine]] = {}
     packed: list[tuple[str, Path]] = []
-    for begins_ns in range(start_ns - start_ns % HOUR_NS, end_ns, HOUR_NS):
+    for begins_ns in range(start_ns - start_ns % HOUR, end_ns, HOUR):
         for files in result_files(str(hour_folder(camera, begins_ns))):
             packed += [(files.app, Path(files.folder, name)) for name, *_ in files.packed]
             with suppress(FileNotFoundError), open(files.path(".jsonl"), "rb") as stream:

@@ -15,16 +15,17 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.store.archive import HOUR_NS, SECOND, Archive
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
 from edgesdk.support.durations import format_size
+from edgesdk.support.time_units import HOUR, SECOND
 
 _WINDOW_NS = 45 * SECOND
 _COPIED_US = 10_000_000  # a copy ends with the first segment that reaches this length
 # The first transcoded clip is short and small, so that playback starts soon.
 _FIRST_TRANSCODED_US, _TRANSCODED_US = 1_500_000, 4_000_000
 _FIRST_SIDE, _SIDE = 960, 1280
-_EXPORT_NS, _EXPORT_BYTES, _EXPORT_SECONDS = HOUR_NS, 512 << 20, 240.0
+_EXPORT_NS, _EXPORT_BYTES, _EXPORT_SECONDS = HOUR, 512 << 20, 240.0
 _HELD_CLIPS, _HELD_BYTES, _HELD_SECONDS = 32, 768 << 20, 600.0
 _WAIT_SECONDS = 15.0
 _USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"

@@ -7,7 +7,6 @@ entries in a memory-mapped file, so that the next process finds them after a cra
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import math
@@ -32,6 +31,7 @@ from edgesdk.errors import SinkError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.sinks.jsonl import last_lines
 from edgesdk.support.files import is_disk_full, write_atomically
+from edgesdk.support.locks import open_locked
 from edgesdk.support.records import FrameState, ResultRecord
 from edgesdk.support.stores import check_version
 
@@ -310,8 +310,7 @@ class Journal:
         descriptor = -1
         try:
             self._slots_path.parent.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(self._slots_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            descriptor = open_locked(self._slots_path, wait=False)
             content = os.pread(descriptor, _FILE_BYTES, 0)
             if magic := _ANY_MAGIC.match(content):
                 check_version(self._slots_path, int(magic[1]), _FORMAT, SinkError)

@@ -24,6 +24,7 @@ from edgesdk.runtime.execution.request import (
     is_gone,
     runnable_of,
 )
+from edgesdk.support.backoff import Backoff
 
 if TYPE_CHECKING:
     from edgesdk.core.sched import Batch
@@ -210,9 +211,9 @@ class Failover:
         self._stopping.set()
 
     def _await_return(self, device: DeviceState) -> None:
-        began, wait = time.monotonic(), _FIRST_LOOK_S
-        while not self._stopping.wait(wait):
-            wait = min(2 * wait, _LAST_LOOK_S)
+        began = time.monotonic()
+        backoff = Backoff(first=_FIRST_LOOK_S, cap=_LAST_LOOK_S)
+        while not self._stopping.wait(backoff.next()):
             try:
                 for every in list(self._instances.values()):
                     if device.name in every:

@@ -25,9 +25,7 @@ from edgesdk.runtime.isolation.process import ApplicationFailed
 from edgesdk.runtime.isolation.proxies import WorkerCallback, WorkerOperator, WorkerWriter
 from edgesdk.runtime.isolation.supervisor import WorkerSupervisor
 
-# `-m` would put the working directory first in the path.
 _START = (
-    "import sys; sys.path = [p for p in sys.path if p];"
     "from edgesdk.runtime.isolation.server import main;"
     "from edgesdk.capture.fork_server import serve_forks; serve_forks(); main()"
 )

@@ -19,6 +19,7 @@ from edgesdk.errors import ConfigError, EdgeError, GraphError
 from edgesdk.inference.host import memory_bytes
 from edgesdk.runtime.isolation.graphs import BuildRequest, DescribedApplication, DescribedGraph
 from edgesdk.runtime.isolation.process import ApplicationFailed, ApplicationProcess
+from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.durations import parse_size
 from edgesdk.support.snapshot import ApplicationHealth, ApplicationState
 
@@ -68,7 +69,7 @@ class RestartPolicy:
         count = len(self._failures)
         if count >= QUARANTINE_FAILURES:
             return None
-        return 0.0 if count == 1 else _BACKOFF_S * 2.0 ** (count - 2)
+        return 0.0 if count == 1 else backoff_delay(count - 1, _BACKOFF_S)
 
 
 class WorkerSupervisor:

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.graph.identity.directory import SECOND, CameraIdentities, IdentityDirectory, Person
+from edgesdk.graph.identity.directory import CameraIdentities, IdentityDirectory, Person
 from edgesdk.graph.identity.travel import TravelTimes
 from edgesdk.graph.operators.identify import Identify, TrackSample
 from edgesdk.graph.plan import PlannedOperator
@@ -19,6 +19,7 @@ from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import check_folder, mark_folder
+from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
 

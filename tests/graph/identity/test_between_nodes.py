@@ -12,9 +12,10 @@ import pytest
 
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.errors import WireError
-from edgesdk.graph.identity.directory import SECOND, CameraIdentities, IdentityDirectory
+from edgesdk.graph.identity.directory import CameraIdentities, IdentityDirectory
 from edgesdk.graph.identity.travel import TravelTimes
 from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.support.time_units import SECOND
 
 APPLICATION = "a" * 64
 RED = np.float32([1.0, 0.0, 0.1])

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from edgesdk.graph.identity.directory import SECOND, CameraIdentities, IdentityDirectory
+from edgesdk.graph.identity.directory import CameraIdentities, IdentityDirectory
 from edgesdk.graph.identity.travel import TravelTimes
+from edgesdk.support.time_units import SECOND
 
 FRAME_NS = SECOND // 5
 CAMERAS = [f"camera-{i}" for i in range(6)]

@@ -21,12 +21,12 @@ from lightkube.resources.batch_v1 import Job
 from lightkube.resources.core_v1 import Event, Pod, Secret, Service
 from lightkube.types import CascadeType, PatchType
 
-from edgesdk.capture.clock import Backoff
 from edgesdk.errors import ProviderError, UsageError
 from edgesdk.fleet.providers.kubernetes.client import open_client
 from edgesdk.fleet.providers.kubernetes.kubeconfig import current_context, kubeconfig_files
 from edgesdk.fleet.providers.kubernetes.objects import Document
 from edgesdk.fleet.providers.kubernetes.pods import printable
+from edgesdk.support.backoff import Backoff
 
 T = TypeVar("T")
 

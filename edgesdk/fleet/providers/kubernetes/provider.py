@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import math
 import secrets
@@ -43,6 +42,7 @@ from edgesdk.fleet.providers.kubernetes.pods import (
     pod_facts,
     printable,
 )
+from edgesdk.support.locks import locked_file
 
 log = logging.getLogger(__name__)
 
@@ -410,8 +410,7 @@ def _checked(template: MachineTemplate) -> MachineTemplate:
 def _lock_folder(folder: Path, opened: ExitStack) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        file = opened.enter_context((folder / ".manager.lock").open("a"))
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        opened.enter_context(locked_file(folder / ".manager.lock", wait=False, mode=0o666))
     except BlockingIOError:
         raise UsageError(
             f"{folder}: another manager runs this fleet; stop it, or choose another --folder"
