@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
 from edgesdk.errors import ClusterError, EdgeError, UsageError
+from edgesdk.support.node_requests import fan_out
 
 if TYPE_CHECKING:
     from edgesdk.cluster.pki.authority import Authority, IssuedBundle, MemberEntry
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.status import StatusCollector
 
-_LOOK_S, _ASK_S = 1.5, 2.0
-_PUSH_AT_ONCE = 16
+_BROWSE_S = 1.5
+_PUSH_S = 5.0
 
 
 class PushRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,13 +102,11 @@ def operator_of(bundle: Path | None) -> Credentials:
 def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusCollector:
     """Creates a status collector that authenticates with *bundle*."""
     from edgesdk.cluster.status import StatusCollector
-    from edgesdk.cluster.transport.endpoint import request
+    from edgesdk.cluster.transport.requests import sender
 
     credentials = operator_of(bundle)
     return StatusCollector(
-        lambda address, verb, body: request(credentials, address, verb, body, timeout=_ASK_S),
-        credentials.fingerprint,
-        first_members(credentials, peers),
+        sender(credentials), credentials.fingerprint, first_members(credentials, peers)
     )
 
 
@@ -119,7 +118,7 @@ def first_members(credentials: Credentials, peers: list[str] | None) -> list[tup
 
     if peers:
         return [parse_address(text) for text in peers]
-    members, _ = browse(credentials, _LOOK_S)
+    members, _ = browse(credentials, _BROWSE_S)
     return [*((node.addresses[0], node.port) for node in members), local_address(credentials)]
 
 
@@ -171,12 +170,11 @@ def push_revocations(
     if offline:
         return []
     operator = Credentials.load(authority.operator_bundle)
-    found = [(node.addresses[0], node.port) for node in browse(operator, _LOOK_S)[0]]
+    found = [(node.addresses[0], node.port) for node in browse(operator, _BROWSE_S)[0]]
     if not found and is_pool(authority.folder):
         found = [local_address(operator)]
-    every = list(dict.fromkeys([*addresses, *found]))
-    with ThreadPoolExecutor(_PUSH_AT_ONCE) as pool:
-        told = list(pool.map(lambda a: _push_one(operator, a, authority.revoked_der), every))
+    push = partial(_push_one, operator, der=authority.revoked_der)
+    told = list(fan_out(push, [*addresses, *found]).answers.values())
     # Only now, so that the removed node itself could still be notified.
     operator.revocations.offer(authority.revoked_der)
     return told
@@ -187,7 +185,7 @@ def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> Pu
 
     where = f"{address[0]}:{address[1]}"
     try:
-        with NodeClient(operator, address, timeout=5) as client:
+        with NodeClient(operator, address, timeout=_PUSH_S) as client:
             client.request("revoke", der)
             return PushRow(address=where, node=client.subject.node_id, error="")
     except ClusterError as error:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from edgesdk.cluster.administration import operator_of, status_collector
-from edgesdk.errors import EdgeError
+from edgesdk.errors import ClusterError
+from edgesdk.support.node_requests import Body, NodeRequest, Replies, Reply
 
-_AT_ONCE = 32
-_ROSTER_S = 5.0
 # A node answers or aborts a query within a minute.
 _ANSWER_S = 70.0
+_ROSTER = NodeRequest[dict[str, Any], list[tuple[int, str]]](
+    "roster", list[tuple[int, str]], timeout_s=5.0, total_s=12.0
+)
 
 
 class ClusterNodes:
@@ -29,38 +29,33 @@ class ClusterNodes:
     def __init__(self, bundle: Path | None, peers: list[str] | None) -> None:
         self.credentials = operator_of(bundle)
         collector = status_collector(bundle, peers)
-        found = collector.collect()
-        self._addresses = {member.node: collector.address_of(member) for member in found.members}
+        status = collector.collect()
+        self._addresses = {member.node: collector.address_of(member) for member in status.members}
         self.absent: dict[str, str] = {}
         expected: dict[int, str] = {}
         # Nodes of release 9540f5f have no roster, and refuse.
-        for roster in self.ask("roster", {}, _ROSTER_S)[0].values():
-            with suppress(msgspec.ValidationError):
-                expected.update(msgspec.convert(roster, list[tuple[int, str]]))
-        present, removed = self._registered(bundle)
-        for number, name in (expected | present).items():
+        for roster in self.ask_all(_ROSTER, {}).answers.values():
+            expected.update(roster)
+        registered, removed = self._registered(bundle)
+        for number, name in (expected | registered).items():
             if number not in removed and name not in self._addresses:
                 advice = f"if it is permanently gone: edgesdk cluster remove {name}"
                 self.absent[name] = f"it is switched off or cannot be reached ({advice})"
-        self.absent |= {silent.node: silent.reason for silent in found.silent}
+        self.absent |= {silent.node: silent.reason for silent in status.silent}
+
+    def ask_all(self, request: NodeRequest[Body, Reply], body: Body) -> Replies[str, Reply]:
+        """Asks all nodes concurrently. The errors include the absent nodes."""
+        replies = request.ask_all(self.request, self._addresses, body)
+        absent = {node: ClusterError(reason) for node, reason in self.absent.items()}
+        return Replies(replies.answers, {**absent, **replies.errors})
 
     def ask(
         self, verb: str, body: Any, seconds: float = _ANSWER_S
     ) -> tuple[dict[str, Any], dict[str, str]]:
-        """Queries all nodes concurrently. Returns the responses and the failure reasons, by
-        node.
-        """
-
-        def ask(node: str) -> Any:
-            try:
-                return self.request(node, verb, body, seconds)
-            except EdgeError as error:
-                return error
-
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
-            said = dict(zip(self._addresses, pool.map(ask, self._addresses), strict=True))
-        failures = {node: str(one) for node, one in said.items() if isinstance(one, EdgeError)}
-        return {n: one for n, one in said.items() if n not in failures}, self.absent | failures
+        """Sends any *verb* to all nodes. Returns the unvalidated responses and the failure reasons,
+        by node."""
+        replies = self.ask_all(NodeRequest[Any, Any](verb, Any, seconds), body)
+        return replies.answers, replies.reasons()
 
     def request(self, node: str, verb: str, body: Any, seconds: float = _ANSWER_S) -> Any:
         """Queries one *node* that is not absent. Raises EdgeError."""
@@ -80,6 +75,11 @@ class ClusterNodes:
             return {}, set()
         if registry.fingerprint != self.credentials.fingerprint:
             return {}, set()
-        members = [(name, one) for name, entries in registry.members.items() for one in entries]
-        nodes = {one.number: name for name, one in members if one.role == "node"}
-        return nodes, {one.number for _, one in members if one.removed is not None}
+        nodes, removed = {}, set()
+        for name, entries in registry.members.items():
+            for entry in entries:
+                if entry.role == "node":
+                    nodes[entry.number] = name
+                if entry.removed is not None:
+                    removed.add(entry.number)
+        return nodes, removed

@@ -7,15 +7,14 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, ValidationError, convert, to_builtins
 from msgspec.structs import replace
 
 from edgesdk.errors import EdgeError, ModelNotFound, WireError
+from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.snapshot import BoxView, PoolView
 
 if TYPE_CHECKING:
@@ -23,12 +22,13 @@ if TYPE_CHECKING:
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime import Node
 
-_ASK_AT_ONCE = 16
 _LOOK_NS, _NO_POOL_NS = 2_000_000_000, 30_000_000_000
 # Models that one node may ask its peers to have for its clients.
 _WANTED = 8
 _Digest = Annotated[str, Meta(pattern="^(sha256:)?[0-9a-f]{64}$")]
 _Wanted = Annotated[list[_Digest], Meta(max_length=_WANTED)]
+_CAPACITY = NodeRequest[Sequence[str], BoxView]("box", BoxView, timeout_s=1.0)
+_POOL = NodeRequest[None, PoolView | None]("pool", PoolView | None, timeout_s=1.0)
 log = logging.getLogger(__name__)
 _UNWANTED_S = 60.0
 
@@ -37,7 +37,7 @@ class DetectionPool:
     """Tracks the nodes that form a detector pool for NVRs. Thread-safe.
 
     peers: the cluster's peers by number.
-    ask: sends a request to a peer.
+    send: sends a verb and its body to a peer, with a timeout in seconds.
     supply: starts loading models from a peer, given their digests.
     """
 
@@ -46,10 +46,10 @@ class DetectionPool:
         node: Node,
         *,
         peers: Mapping[int, Peer],
-        ask: Callable[[Peer, str, Any], Any],
+        send: Callable[[Peer, str, Any, float], Any],
         supply: Callable[[Sequence[str], Peer], None],
     ) -> None:
-        self._node, self._peers, self._ask, self._supply = node, peers, ask, supply
+        self._node, self._peers, self._send, self._supply = node, peers, send, supply
         self._copies = UploadCopies(node.registry, lambda digest: node.model_manager.unload(digest))
         self._lock = threading.Lock()
         self._view: PoolView | None = None
@@ -63,18 +63,14 @@ class DetectionPool:
         marked ``away``.
         """
         peers = list(self._peers.values())
-        if not peers:
-            return []
-        with ThreadPoolExecutor(min(len(peers), _ASK_AT_ONCE)) as threads:
-            return list(threads.map(partial(self._ask_box, models[:_WANTED]), peers))
-
-    def _ask_box(self, models: Sequence[str], peer: Peer) -> BoxView:
-        try:
-            answer = self._ask(peer, "box", models)
-            # Host names can collide, but node ids are unique.
-            return replace(convert(answer, BoxView), name=peer.node_id)
-        except (EdgeError, ValidationError) as error:
-            return BoxView(name=peer.node_id, away=str(error))
+        replies = _CAPACITY.ask_all(self._send, peers, models[:_WANTED])
+        boxes = []
+        for peer in peers:
+            if peer in replies.answers:  # host names can collide, but node ids are unique
+                boxes.append(replace(replies.answers[peer], name=peer.node_id))
+            else:
+                boxes.append(BoxView(name=peer.node_id, away=str(replies.errors[peer])))
+        return boxes
 
     def answer(self, caller: Caller, body: Any) -> Any:
         """Returns this node's capacity, and starts loading the models that *caller* names."""
@@ -112,10 +108,10 @@ class DetectionPool:
         peers = list(self._peers.values())
         peers.sort(key=lambda peer: peer.number != self._view_of)
         for peer in peers:
-            with suppress(EdgeError, ValidationError):
-                answer = self._ask(peer, "pool", None)
-                if answer is not None:
-                    self._view, self._view_of = convert(answer, PoolView), peer.number
+            with suppress(EdgeError):
+                view = _POOL.ask(self._send, peer, None)
+                if view is not None:
+                    self._view, self._view_of = view, peer.number
                     return
         self._view = None
         if peers:  # a cluster that detects for its own cameras only is not asked all the time

@@ -94,7 +94,6 @@ _BUSY = 0.5
 # Connections to this many peers are opened even when idle, for the first group of a load spike.
 _AT_HAND = 4
 _REFUSED = ("malformed", "limited")
-_ASK_S = 1.0  # timeout for querying a peer's detection pool
 
 
 class Member:
@@ -167,7 +166,7 @@ class Member:
         self.detection_pool = DetectionPool(
             node,
             peers=self._peers,
-            ask=lambda peer, verb, body: self.transport.request(peer, verb, body, timeout=_ASK_S),
+            send=self._request,
             supply=lambda models, peer: self.model_sync.supply(
                 models, peer, self.model_placer.hold
             ),

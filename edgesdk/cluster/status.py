@@ -6,8 +6,7 @@ queries all nodes and combines the responses into a :class:`ClusterStatus`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -16,8 +15,9 @@ import msgspec
 
 from edgesdk.cluster.discovery import Address, format_address, parse_address
 from edgesdk.cluster.pki.credentials import WARN_BEFORE
-from edgesdk.errors import EdgeError, UsageError
+from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, memory_bytes, proportional_bytes
+from edgesdk.support.node_requests import NodeRequest, Send, fan_out
 from edgesdk.support.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
@@ -25,12 +25,8 @@ if TYPE_CHECKING:
 
 
 _FRAME_COUNTS = ("held", "captured", "passed", "ok", "late", "dropped", "failed")
-_AT_ONCE = 32
 _MAX_MEMBERS = 4096
 
-
-AskMember = Callable[[Address, str, Any], Any]
-"""Calls the member at an address: verb and body. Raises EdgeError. Called from several threads."""
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -243,20 +239,30 @@ def goodput(streams: Iterable[StreamStatus]) -> float | None:
     return sum(stream.ok for stream in known) / ended if ended else None
 
 
+STATUS = NodeRequest[dict[str, Any], MemberStatus](
+    "status", MemberStatus, timeout_s=2.0, total_s=12.0
+)
+
+
 class StatusCollector:
     """Collects the status of all nodes, which it discovers by querying their peers.
 
-    For *ask*, see :data:`AskMember`. *cluster* is the fingerprint, and *start* lists the initial
-    addresses. Nodes that stop responding are remembered. Not thread-safe.
+    *cluster* is the fingerprint, and *start* lists the initial addresses. A slow node is asked
+    again if *retry* is set, unless it was silent in the previous collection too. Nodes that stop
+    responding are remembered. Not thread-safe.
     """
 
-    def __init__(self, ask: AskMember, cluster: str, start: Sequence[Address]) -> None:
-        self._ask, self._cluster, self._start = ask, cluster, list(start)
-        self._known: dict[int, tuple[str, Address]] = {}
+    def __init__(
+        self, send: Send[Address], cluster: str, start: Sequence[Address], *, retry: bool = True
+    ) -> None:
+        self._send, self._cluster, self._start = send, cluster, list(start)
+        self._retry = retry
+        self._nodes: dict[int, tuple[str, Address]] = {}  # by number
+        self._failed: set[Address] = set()  # in the previous collection
 
     def address_of(self, member: MemberStatus) -> Address:
         """Returns where a collected *member* answered. Its own ``address`` may be 0.0.0.0."""
-        return self._known[member.number][1]
+        return self._nodes[member.number][1]
 
     def collect(self, now: datetime | None = None) -> ClusterStatus:
         """Queries every node that is reachable from the starting nodes or was reached before.
@@ -264,59 +270,57 @@ class StatusCollector:
         Raises the first EdgeError if no node responds.
         """
         members: dict[int, MemberStatus] = {}
-        silent: dict[int, SilentMember] = {}
-        errors: list[EdgeError] = []
-        # Named nodes go first: an address may be in both sets, and reporting silence needs a name.
-        named = {address: (node, number) for number, (node, address) in self._known.items()}
-        asking = dict.fromkeys(self._start, ("", 0)) | named
-        asked: set[Address] = set()
-        with ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="status") as pool:
-            while asking and len(asked) < _MAX_MEMBERS:
-                asked.update(asking)
-                found: dict[Address, tuple[str, int]] = {}
-                for address, answer in zip(asking, pool.map(self._status, asking), strict=True):
-                    if isinstance(answer, EdgeError):
-                        errors.append(answer)
-                        node, number = asking[address]
-                        if node:
-                            where, reason = format_address(address), str(answer)
-                            silent[number] = SilentMember(
-                                node=node, number=number, address=where, reason=reason
-                            )
-                        continue
-                    members[answer.number] = answer
-                    self._known[answer.number] = answer.node, address
-                    for link in answer.links:
-                        # The address comes from a peer and may be invalid.
-                        with suppress(UsageError):
-                            found[parse_address(link.address)] = link.node, link.number
-                asking = {
-                    address: who
-                    for address, who in found.items()
-                    if address not in asked and who[1] not in members
-                }
+        errors: dict[Address, EdgeError] = {}
+        # An address that is also a starting one keeps its name, which reporting silence needs.
+        names = {address: (node, number) for number, (node, address) in self._nodes.items()}
+        pending = [*self._start, *names]
+        queried: set[Address] = set()
+        while pending and len(queried) < _MAX_MEMBERS:
+            queried.update(pending)
+            replies = fan_out(self._status, pending)
+            errors |= replies.errors
+            for address, status in replies.answers.items():
+                members[status.number] = status
+                self._nodes[status.number] = status.node, address
+            pending = []
+            for address, link in _linked_peers(replies.answers.values()):
+                if address not in queried and link.number not in members:
+                    names[address] = link.node, link.number
+                    pending.append(address)
+        self._failed = set(errors)
         if not members and errors:
-            raise errors[0]
-        moment = now or datetime.now(timezone.utc)
-        known = [members[number] for number in sorted(members)]
+            raise next(iter(errors.values()))
+
+        silent: dict[int, SilentMember] = {}
+        for address, error in errors.items():
+            node, number = names.get(address, ("", 0))
+            if node and number not in members:
+                silent[number] = SilentMember(
+                    node=node, number=number, address=format_address(address), reason=str(error)
+                )
+        now = now or datetime.now(timezone.utc)
+        statuses = [members[number] for number in sorted(members)]
         return ClusterStatus(
             cluster=self._cluster,
-            members=known,
-            silent=[silent[number] for number in sorted(silent.keys() - members.keys())],
-            expiring=[m.node for m in known if _ends(m.certificate_expires) - moment < WARN_BEFORE],
-            goodput=goodput(stream for member in known for stream in member.streams),
+            members=statuses,
+            silent=[silent[number] for number in sorted(silent)],
+            expiring=[m.node for m in statuses if _ends(m.certificate_expires) - now < WARN_BEFORE],
+            goodput=goodput(stream for member in statuses for stream in member.streams),
         )
 
-    def _status(self, address: Address) -> MemberStatus | EdgeError:
+    def _status(self, address: Address) -> MemberStatus:
+        retry = self._retry and address not in self._failed
         try:
-            return msgspec.convert(self._ask(address, "status", {}), MemberStatus)
-        except EdgeError as error:
-            return error
-        except msgspec.ValidationError as error:
-            return EdgeError(
-                f"{format_address(address)}: this version of edgesdk cannot read the node's "
-                f"response ({error}); install the same version on both machines"
-            )
+            return STATUS.ask(self._send, address, {}, retry=retry)
+        except MalformedMessage as error:
+            raise EdgeError(f"{format_address(address)}: {error}") from None
+
+
+def _linked_peers(statuses: Iterable[MemberStatus]) -> Iterator[tuple[Address, LinkStatus]]:
+    for status in statuses:
+        for link in status.links:
+            with suppress(UsageError):  # the address comes from a peer and may be invalid
+                yield parse_address(link.address), link
 
 
 def _ends(text: str) -> datetime:

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -23,13 +22,12 @@ from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError
 from edgesdk.history.sql.query import CameraRow
 from edgesdk.runtime.programs import ProgramStore
+from edgesdk.support.node_requests import Body, NodeRequest, Reply
 from edgesdk.support.verbs import Verb
 
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 5.0
-_CAMERAS_S = 30.0  # the peer may have to open its cameras
-_AT_ONCE = 16
 _MAX_NODES = 4096
 
 
@@ -53,6 +51,16 @@ class _Member(NamedTuple):
     address: tuple[str, int]
 
 
+# Nodes of release 9540f5f refuse these requests.
+_RECORDS = NodeRequest[_Known, _News]("deploy.records", _News, _TIMEOUT_S)
+_PROGRAM = NodeRequest[_Chunk, bytes]("deploy.program", bytes, _TIMEOUT_S)
+_MEMBERS = NodeRequest[None, list[tuple[str, str, int]]](
+    "history.members", list[tuple[str, str, int]], _TIMEOUT_S, total_s=15.0
+)
+# The peer may have to open its cameras.
+_CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[CameraRow], 30.0)
+
+
 class PeerExchange:
     """Serves and fetches deployments for the node with *credentials*. Thread-safe.
 
@@ -72,15 +80,15 @@ class PeerExchange:
 
     def verbs(self) -> dict[str, Verb]:
         return {
-            "deploy.records": Verb(self._news, for_nodes=True),
-            "deploy.program": Verb(self._chunk, for_nodes=True),
+            _RECORDS.verb: Verb(self._news, for_nodes=True),
+            _PROGRAM.verb: Verb(self._chunk, for_nodes=True),
         }
 
     def pull(self, peers: Sequence[Addressee]) -> None:
         """Stores the records of *peers* that are later than this node's."""
         revocations = self._credentials.revocations
         orders = {name: entry.signed.order() for name, entry in self._store.entries.items()}
-        answers = self._ask_all(peers, "deploy.records", _Known(orders, revocations.number), _News)
+        answers = self._ask_all(peers, _RECORDS, _Known(orders, revocations.number))
         # Revocations first: a node that was offline may not know that a signer was removed.
         for node, news in answers.items():
             if news.revocations:
@@ -111,15 +119,13 @@ class PeerExchange:
         members: dict[str, Addressee] = {peer.node_id: peer for peer in self.peers()}
         new: Sequence[Addressee] = list(members.values())
         while new and len(members) < _MAX_NODES:  # a node is connected to only some of the others
-            lists = self._ask_all(new, "history.members", None, list[tuple[str, str, int]])
+            lists = self._ask_all(new, _MEMBERS, None)
             named = {n: _Member(n, (host, port)) for one in lists.values() for n, host, port in one}
             new = [one for name, one in named.items() if name not in members][:_MAX_NODES]
             members |= {one.node_id: one for one in new}
         members.pop(self._credentials.node_id, None)
         question = CameraQuestion(video=video, deployable=True)
-        answers = self._ask_all(
-            list(members.values()), "cameras.list", question, list[CameraRow], _CAMERAS_S
-        )
+        answers = self._ask_all(list(members.values()), _CAMERAS, question)
         return [row._replace(node=node) for node, rows in answers.items() for row in rows]
 
     def _take(self, node: str, offer: Callable[[Any], object], item: object) -> None:
@@ -133,8 +139,7 @@ class PeerExchange:
     def _download(self, peer: Addressee, release: Release) -> bytes:
         data = bytearray()
         while len(data) < release.size:
-            asked = _Chunk(release.version, len(data))
-            chunk = converted(self._ask(peer, "deploy.program", asked, _TIMEOUT_S), bytes)
+            chunk = _PROGRAM.ask(self._send, peer, _Chunk(release.version, len(data)))
             if not chunk:
                 break
             data += chunk
@@ -155,28 +160,16 @@ class PeerExchange:
         asked = converted(body, _Chunk)
         return self._programs.read(asked.sha256, asked.offset)
 
-    def _ask(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
+    def _send(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
         return request(
             self._credentials, peer.address, verb, body, timeout=seconds, expected=peer.node_id
         )
 
     def _ask_all(
-        self,
-        peers: Sequence[Addressee],
-        verb: str,
-        body: Any,
-        kind: Any,
-        seconds: float = _TIMEOUT_S,
-    ) -> Mapping[str, Any]:
-        """Returns the valid responses by node. Nodes of release 9540f5f refuse these verbs."""
-
-        def ask(peer: Addressee) -> Any:
-            try:
-                return converted(self._ask(peer, verb, body, seconds), kind)
-            except EdgeError as error:
-                log.debug("%s of %s: %s", verb, peer.node_id, error)
-                return None
-
-        with ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="deployment") as pool:
-            answers = zip(peers, pool.map(ask, peers), strict=True)
-            return {peer.node_id: answer for peer, answer in answers if answer is not None}
+        self, peers: Sequence[Addressee], node_request: NodeRequest[Body, Reply], body: Body
+    ) -> dict[str, Reply]:
+        """Returns the valid responses by node."""
+        replies = node_request.ask_all(self._send, peers, body)
+        for peer, error in replies.errors.items():
+            log.debug("%s of %s: %s", node_request.verb, peer.node_id, error)
+        return {peer.node_id: reply for peer, reply in replies.answers.items()}

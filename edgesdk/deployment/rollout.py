@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -20,16 +20,19 @@ from edgesdk.deployment.documents import (
 )
 from edgesdk.deployment.health import WATCH_S
 from edgesdk.deployment.packing import PackedApplication, pack_application
-from edgesdk.deployment.records import DeploymentRecord, Release, converted, sign
+from edgesdk.deployment.records import DeploymentRecord, Release, SignedRecord, converted, sign
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.runtime.programs import PackedProgram, upload_program
 from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
+from edgesdk.support.node_requests import NodeRequest
 
 Command = Literal["deploy", "deploy --rollback", "undeploy"]
 OnNode = Callable[[NodeOutcome], object]
 
 _REQUEST_S = 20.0
+_PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, timeout_s=70.0)
+_PUBLISH_STEP = NodeRequest[SignedRecord, Any](_PUBLISH.verb, Any, timeout_s=_REQUEST_S)
 _MAX_TIMEOUT_S = 86400.0
 _TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
@@ -327,7 +330,7 @@ class _Rollout:
     ) -> DeploymentReport:
         if record.step:
             # A rollback must find out about the changed nodes even while they are offline.
-            self._cluster.ask("deploy.publish", sign(record, self._cluster.credentials), _REQUEST_S)
+            self._cluster.ask_all(_PUBLISH_STEP, sign(record, self._cluster.credentials))
         for node in waiting:
             version = self.survey.version(node, self._name)
             self._note(NodeOutcome(node=node, state="not attempted", version=version))
@@ -344,10 +347,9 @@ class _Rollout:
     def _publish(self, record: DeploymentRecord) -> dict[str, str]:
         """Sends the final record to every node, and returns the failures. One node is enough,
         because the others fetch it. Raises ClusterError if none took it."""
-        answers, failures = self._cluster.ask(
-            "deploy.publish", sign(record, self._cluster.credentials)
-        )
-        if not answers:
+        replies = self._cluster.ask_all(_PUBLISH, sign(record, self._cluster.credentials))
+        failures = replies.reasons()
+        if not replies.answers:
             reasons = "; ".join(f"{node}: {why}" for node, why in failures.items())
             raise ClusterError(f"no node stored the change, so repeat the command: {reasons}")
         return failures

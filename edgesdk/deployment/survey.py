@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any
 
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.deployment.cameras import matches
@@ -18,14 +17,18 @@ from edgesdk.deployment.documents import (
     ClusterCamera,
     NodeInventory,
 )
-from edgesdk.deployment.records import DeploymentRecord, SignedRecord, converted
+from edgesdk.deployment.records import DeploymentRecord, SignedRecord
 from edgesdk.errors import MalformedMessage, UsageError
 from edgesdk.history.sql.criteria import needs_video
 from edgesdk.history.sql.query import CameraRow, lacks_results
+from edgesdk.support.node_requests import Body, NodeRequest, Reply
 
 TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
-_UNKNOWN_VERB = "is unknown to this version"  # the words of release 9540f5f
-_REVOCATIONS_S = 5.0
+_ANSWER_S = 70.0  # a node answers or aborts a query within a minute
+_REVOCATIONS = NodeRequest[None, bytes]("revocations", bytes, timeout_s=5.0, total_s=12.0)
+_INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, _ANSWER_S)
+_LIST = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[CameraRow], _ANSWER_S)
+_SELECT = NodeRequest[CameraQuestion, list[str]]("cameras.select", list[str], _ANSWER_S)
 
 
 def connect(bundle: str | Path | None = None, peers: Sequence[str] | None = None) -> ClusterNodes:
@@ -48,11 +51,10 @@ class ClusterSurvey:
     def __init__(self, cluster: ClusterNodes) -> None:
         self._credentials = cluster.credentials
         # This bundle may predate the removal of an administrator whose records nodes still hold.
-        for der in cluster.ask("revocations", None, _REVOCATIONS_S)[0].values():
+        for der in cluster.ask_all(_REVOCATIONS, None).answers.values():
             with suppress(MalformedMessage):
-                self._credentials.revocations.offer(converted(der, bytes))
-        self.inventories: dict[str, NodeInventory]
-        self.inventories, self.missing = _ask(cluster, "deploy.status", None, NodeInventory)
+                self._credentials.revocations.offer(der)
+        self.inventories, self.missing = _ask(cluster, _INVENTORY, None)
         self._trusted: dict[str, SignedRecord] = {}
         self.untrusted: dict[str, str] = {}
         """By application, why a record of it was ignored."""
@@ -132,11 +134,11 @@ def find_cameras(
     Unless it is for a *listing*, only nodes that accept programs count.
     """
     question = CameraQuestion(video=listing or needs_video(where), deployable=not listing)
-    lists, missing = _ask(cluster, "cameras.list", question, list[CameraRow])
+    lists, missing = _ask(cluster, _LIST, question)
     rows = [row._replace(node=node) for node in sorted(lists) for row in lists[node]]
     if where and rows:
         question = CameraQuestion(where=where, cameras=rows)
-        selected, failures = _ask(cluster, "cameras.select", question, list[str])
+        selected, failures = _ask(cluster, _SELECT, question)
         owners = {row.node for row in rows}
         errors = [reason for node, reason in failures.items() if node in owners]
         if len(errors) == len(owners):
@@ -148,17 +150,8 @@ def find_cameras(
 
 
 def _ask(
-    cluster: ClusterNodes, verb: str, body: Any, kind: Any
-) -> tuple[dict[str, Any], dict[str, str]]:
-    answers, failures = cluster.ask(verb, body)
-    found = {}
-    for node, answer in answers.items():
-        try:
-            found[node] = converted(answer, kind)
-        except MalformedMessage as error:  # noqa: PERF203
-            failures[node] = str(error)
-    return found, _explained(failures)
-
-
-def _explained(failures: Mapping[str, str]) -> dict[str, str]:
-    return {n: TOO_OLD if _UNKNOWN_VERB in why else why for n, why in sorted(failures.items())}
+    cluster: ClusterNodes, request: NodeRequest[Body, Reply], body: Body
+) -> tuple[dict[str, Reply], dict[str, str]]:
+    """Returns the replies, and why the other nodes gave none."""
+    replies = cluster.ask_all(request, body)
+    return replies.answers, dict(sorted(replies.reasons(TOO_OLD).items()))

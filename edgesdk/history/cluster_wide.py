@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
-
-import msgspec
+from typing import NamedTuple, Protocol
 
 from edgesdk.errors import UsageError
+from edgesdk.history.questions import ForgetRequest, QueryRequest
 from edgesdk.history.retention.deletion import Erasure
 from edgesdk.history.sql.query import MOST_ROWS, QueryResult, combined, lacks_results
+from edgesdk.support.node_requests import Body, NodeRequest, Replies, Reply
+
+_ANSWER_S = 70.0  # a node answers or aborts a query within a minute
+_QUERY = NodeRequest[QueryRequest, QueryResult]("history.query", QueryResult, _ANSWER_S)
+# Release 9540f5f replies with the numbers of frames and results.
+_ErasureReply = Erasure | tuple[int, int]
+_FORGET = NodeRequest[ForgetRequest, _ErasureReply]("history.forget", _ErasureReply, _ANSWER_S)
+# A separate verb, because an older node would ignore a dry-run flag and delete.
+_PREVIEW = NodeRequest[ForgetRequest, _ErasureReply]("history.preview", _ErasureReply, _ANSWER_S)
 
 
 class AskedNodes(Protocol):
@@ -17,8 +25,8 @@ class AskedNodes(Protocol):
 
     absent: dict[str, str]
 
-    def ask(self, verb: str, body: Any) -> tuple[dict[str, Any], dict[str, str]]:
-        """Returns the responses and the failure reasons, by node."""
+    def ask_all(self, request: NodeRequest[Body, Reply], body: Body) -> Replies[str, Reply]:
+        """Returns the replies and the errors, by node."""
 
 
 class ClusterRows(NamedTuple):
@@ -38,22 +46,22 @@ def query_cluster(nodes: AskedNodes, sql: str, then: str | None = None) -> Clust
 
     Raises UsageError if no node answers.
     """
-    answers, failures = nodes.ask("history.query", {"sql": sql, "warnings": True})
+    replies = nodes.ask_all(_QUERY, QueryRequest(sql, warnings=True))
+    results, failures = replies.answers, replies.reasons()
     absent = [f"{node}: {reason}" for node, reason in nodes.absent.items()]
-    if not answers:
+    if not results:
         refusals = [reason for node, reason in failures.items() if node not in nodes.absent]
         raise UsageError("; ".join([*sorted(refusals, key=lacks_results)[:1], *absent]))
-    found = {node: QueryResult(**answer) for node, answer in answers.items()}
     cut = (
         f"only the first {MOST_ROWS} rows were returned; aggregate in the query to get a complete "
         "result"
     )
     notes = dict(failures)
-    for node, one in found.items():
+    for node, one in results.items():
         if remarks := one.warnings + [cut] * (len(one.rows) == MOST_ROWS):
             notes[node] = "; ".join(remarks)
     return ClusterRows(
-        combined(found, then) if then else combined(found),
+        combined(results, then) if then else combined(results),
         [node for node, reason in failures.items() if not lacks_results(reason)],
         notes,
     )
@@ -66,14 +74,10 @@ def forget_in_cluster(
 
     Returns the erasures and the failure reasons, by node.
     """
-    body = {"camera": camera, "start_ns": start_ns, "end_ns": end_ns, "details": True}
-    # A separate verb, because an older node would ignore a dry-run flag and delete.
-    answers, failures = nodes.ask("history.preview" if dry_run else "history.forget", body)
-    return {node: _erasure(answer) for node, answer in answers.items()}, failures
+    request = ForgetRequest(camera, start_ns, end_ns, details=True)
+    replies = nodes.ask_all(_PREVIEW if dry_run else _FORGET, request)
+    return {node: _erasure(reply) for node, reply in replies.answers.items()}, replies.reasons()
 
 
-def _erasure(answer: Any) -> Erasure:
-    if isinstance(answer, dict):
-        return msgspec.convert(answer, Erasure)
-    frames, results = answer  # release 9540f5f
-    return Erasure(frames=frames, results=results)
+def _erasure(reply: _ErasureReply) -> Erasure:
+    return reply if isinstance(reply, Erasure) else Erasure(frames=reply[0], results=reply[1])

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.node_requests import NodeRequest
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
@@ -32,6 +33,11 @@ _NO_HISTORY = "this node stores no results; set path in a [history] table"
 class _PeerRequest(msgspec.Struct):
     operation: str
     body: dict[str, Any]
+
+
+def _view_request(operation: str) -> NodeRequest[dict[str, Any], Any]:
+    """Returns the request for a peer's *operation*, whose caller validates the reply."""
+    return NodeRequest(_VERB, Any, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
 
 
 class PastPage:
@@ -68,7 +74,7 @@ class PastPage:
         from edgesdk.history.operations import checked_body
 
         request = {"operation": operation, "body": checked_body(body)}
-        return self._peers.ask(node, _VERB, request, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
+        return self._peers.ask(node, _view_request(operation), request)
 
     def answer_peer(self, caller: str, request: Any) -> Any:
         """Runs the operation that the node *caller* has requested. Raises EdgeError."""
@@ -180,7 +186,7 @@ class PastPage:
         with ThreadPoolExecutor(1, "events") as thread:
             local = thread.submit(self._run, "events", body, None)
             if self._peers is not None:
-                answers, absent = self._peers.ask_all(_VERB, request, _TIMEOUTS["events"])
+                answers, absent = self._peers.ask_all(_view_request("events"), request)
         pages = {}
         for node in (own, *answers):
             try:

@@ -12,6 +12,7 @@ import msgspec
 from edgesdk.errors import UsageError, WireError
 from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
+from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
     from edgesdk.support.snapshot import HistogramView
 
-_ASK_S = 3.0
 # Any number of open pages then cost the peers the same.
 _REUSE_S = 2.0
 
@@ -38,6 +38,12 @@ class ClusterActivity(msgspec.Struct, frozen=True, kw_only=True):
 class _DiagnosisRequest(msgspec.Struct):
     camera: str
     start: bool = False
+
+
+_ACTIVITY = NodeRequest[None, NodeActivity]("activity", NodeActivity, timeout_s=3.0, total_s=6.0)
+_DIAGNOSIS = NodeRequest[_DiagnosisRequest, CameraDiagnosis](
+    "camera.diagnosis", CameraDiagnosis, timeout_s=3.0
+)
 
 
 class ClusterOverview:
@@ -72,8 +78,8 @@ class ClusterOverview:
             return self._own_diagnosis(asked.camera, asked.start)
 
         return {
-            "activity": Verb(lambda body: self._own_activity(), for_nodes=True),
-            "camera.diagnosis": Verb(diagnosis, for_nodes=True),
+            _ACTIVITY.verb: Verb(lambda body: self._own_activity(), for_nodes=True),
+            _DIAGNOSIS.verb: Verb(diagnosis, for_nodes=True),
         }
 
     def activity(self) -> ClusterActivity:
@@ -89,8 +95,7 @@ class ClusterOverview:
             return self._own_diagnosis(camera, start)
         if peers is None:
             raise UsageError(f"there is no node {node[:80]!r}; this node is {self._name}")
-        body = {"camera": camera, "start": start}
-        return _checked(peers.ask(node, "camera.diagnosis", body, _ASK_S), CameraDiagnosis)
+        return peers.ask(node, _DIAGNOSIS, _DiagnosisRequest(camera, start))
 
     @property
     def _member(self) -> Member | None:
@@ -119,12 +124,9 @@ class ClusterOverview:
         nodes = [self._own_activity()]
         if self._member is None:
             return ClusterActivity(nodes=nodes)
-        answers, absent = self._member.peer_requests.ask_all("activity", None, _ASK_S)
-        for name, answer in answers.items():
-            try:
-                nodes.append(msgspec.structs.replace(_checked(answer, NodeActivity), node=name))
-            except WireError as error:  # noqa: PERF203
-                absent[name] = str(error)
+        answers, absent = self._member.peer_requests.ask_all(_ACTIVITY, None)
+        for name, activity in answers.items():
+            nodes.append(msgspec.structs.replace(activity, node=name))
         return ClusterActivity(nodes=nodes, absent=absent)
 
     def _own_diagnosis(self, camera: str, start: bool) -> CameraDiagnosis:

@@ -22,6 +22,7 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.core.sched import Batch, Scheduler
+from edgesdk.support.time_units import MILLISECOND
 
 MS = 1_000_000
 SECOND = 1_000_000_000

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,7 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import Config, parse_config
 from edgesdk.deployment import DeploymentReport
-from edgesdk.errors import ConfigError, PeerError, UsageError
+from edgesdk.errors import ConfigError, UsageError
 from edgesdk.support.listen import free_port
 from tests.waiting import wait_for
 
@@ -64,16 +63,8 @@ class Site:
         self.nodes[name] = edgesdk.start_node(self.config(name, **options), buffer_results=False)
 
     def connect(self) -> ClusterNodes:
-        """Tries until it finds all running nodes: on a busy machine, one may answer too late."""
         peers = [f"127.0.0.1:{self.ports[name]}" for name in self.nodes]
-
-        def attempt() -> ClusterNodes | None:
-            with suppress(PeerError):
-                found = deployment.connect(self.authority.operator_bundle, peers)
-                return None if found.absent.keys() & self.nodes.keys() else found
-            return None
-
-        return wait_for(attempt, "an answer from every running node")
+        return deployment.connect(self.authority.operator_bundle, peers)
 
     def deploy(self, number: str, **options: Any) -> DeploymentReport:
         """Deploys a version that differs from the others only in a neighbouring module."""

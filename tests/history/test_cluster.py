@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from edgesdk.cli.forget import forget
 from edgesdk.cli.history import query
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.status import STATUS
 from edgesdk.config import parse_config
 from edgesdk.errors import HistoryError
 from edgesdk.node.member import member_of
@@ -100,3 +102,17 @@ def test_without_the_registry_the_nodes_remember_who_is_missing_until_it_is_remo
     assert list(ClusterNodes(site.bundle, site.peer).absent) == ["spare"]
     ClusterNodes(bundle, site.peer).ask("revoke", site.authority.revoked_der)
     assert "south" not in ClusterNodes(bundle, site.peer).absent
+
+
+def test_a_node_that_answers_slowly_is_not_reported_as_offline(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = site.agents["south"].node
+    snapshot = node.snapshot
+
+    def slow_snapshot() -> Any:
+        time.sleep(STATUS.timeout_s + 0.5)
+        return snapshot()
+
+    monkeypatch.setattr(node, "snapshot", slow_snapshot)
+    assert ClusterNodes(site.bundle, site.peer).absent == {}

@@ -11,7 +11,7 @@ import selectors
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -50,7 +50,7 @@ def call_limit(calls: int) -> int:
     return min(calls, MAX_CALLS) if calls > 1 else _SERIAL_CONNECTIONS
 
 
-class Addressee(Protocol):
+class Addressee(Hashable, Protocol):
     """The attributes of a peer that a call needs; see
     :class:`edgesdk.cluster.transport.endpoint.Peer`."""
 

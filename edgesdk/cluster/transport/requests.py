@@ -19,6 +19,7 @@ from edgesdk.cluster.transport.connection import (
 from edgesdk.cluster.transport.framing import NO_TOKEN, CallHeader, pack_frame, read_answer
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import Cause, MalformedMessage, PeerError
+from edgesdk.support.node_requests import Send
 
 MAX_ANSWER_BYTES = 16 << 20
 
@@ -95,3 +96,12 @@ def request(
     """Makes one request to the node at *address*; see :class:`NodeClient`."""
     with NodeClient(credentials, address, timeout=timeout, expected=expected) as client:
         return client.request(verb, body)
+
+
+def sender(credentials: Credentials) -> Send[Address]:
+    """Returns the function with which a ``NodeRequest`` reaches a node by its address."""
+
+    def send(address: Address, verb: str, body: Any, timeout_s: float) -> Any:
+        return request(credentials, address, verb, body, timeout=timeout_s)
+
+    return send

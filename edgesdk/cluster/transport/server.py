@@ -21,6 +21,7 @@ from edgesdk.cluster.transport.framing import NO_TOKEN, AnswerHeader, pack_frame
 from edgesdk.cluster.transport.group_format import MAX_REPLY_BYTES, GroupHeader, split
 from edgesdk.cluster.transport.stream import ServedStream
 from edgesdk.errors import EdgeError, MalformedMessage
+from edgesdk.support.node_requests import UNKNOWN_VERB
 
 log = logging.getLogger(__name__)
 
@@ -344,7 +345,7 @@ class CallServer:
             raise MalformedMessage(f"malformed request: {error}") from None
         answer = b""
         if handler is None:
-            header = AnswerHeader("protocol", f"{verb!r} is unknown to this version")
+            header = AnswerHeader("protocol", f"{verb!r} {UNKNOWN_VERB}")
         elif not allowed:
             wanted = " or ".join(sorted(handler.roles))
             header = AnswerHeader("role", f"{verb} requires the role {wanted}, not {subject.role}")

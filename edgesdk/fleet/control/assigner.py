@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.cluster.status import MemberStatus
+from edgesdk.cluster.status import STATUS
 from edgesdk.errors import EdgeError
 from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.control.observer import ManagedMachine, ManagedStream
@@ -421,7 +421,7 @@ def streaming(ask: Ask, address: Address) -> set[str]:
 def _cameras(ask: Ask, address: Address) -> dict[str, str]:
     """Returns the state of each camera that the agent analyses."""
     try:
-        seen = msgspec.convert(ask(address, "status", {}), MemberStatus)
-    except (EdgeError, msgspec.ValidationError):
+        seen = STATUS.read_reply(ask(address, STATUS.verb, {}))
+    except EdgeError:
         return {}
     return {s.camera: s.camera_state for s in seen.streams if s.camera_state not in ("", "ended")}

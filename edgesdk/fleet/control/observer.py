@@ -5,15 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.cluster.status import MemberStatus
+from edgesdk.cluster.status import STATUS, MemberStatus
 from edgesdk.errors import EdgeError, PeerError
 from edgesdk.fleet.providers.interface import Ask, Host
 from edgesdk.planner.autoscaler import (
@@ -24,36 +23,24 @@ from edgesdk.planner.autoscaler import (
     hidden_need,
 )
 from edgesdk.planner.problem import Problem
+from edgesdk.support.node_requests import fan_out
 from edgesdk.support.snapshot import ApplicationHealth
 
 _LEAST_S = 4.0
-_AT_ONCE = 16
 
 
 def status_of(ask: Ask, host: Host) -> MemberStatus:
     """Returns a host's status. Raises EdgeError if the response is missing or unreadable."""
     if host.address is None:
         raise PeerError(f"{host.id} has no address yet", cause="unreachable")
-    try:
-        return msgspec.convert(ask(host.address, "status", {}), MemberStatus)
-    except msgspec.ValidationError as error:
-        said = f"{host.id} sent a response that this version cannot read: {error}"
-        raise PeerError(said, cause="protocol") from None
+    return STATUS.read_reply(ask(host.address, STATUS.verb, {}))
 
 
 def statuses(ask: Ask, hosts: Sequence[Host]) -> dict[str, MemberStatus | EdgeError]:
-    """Asks *hosts* for their status in parallel, so that one that hangs delays no other."""
-
-    def one(host: Host) -> MemberStatus | EdgeError:
-        try:
-            return status_of(ask, host)
-        except EdgeError as error:
-            return error
-
-    if not hosts:
-        return {}
-    with ThreadPoolExecutor(min(_AT_ONCE, len(hosts)), thread_name_prefix="look") as pool:
-        return dict(zip((host.id for host in hosts), pool.map(one, hosts), strict=True))
+    """Returns the status of each of *hosts*, or why it gave none, by id."""
+    replies = fan_out(partial(status_of, ask), hosts)
+    outcomes: dict[Host, MemberStatus | EdgeError] = {**replies.answers, **replies.errors}
+    return {host.id: outcomes[host] for host in hosts}
 
 
 def has_restarted(before: MemberStatus, seen: MemberStatus, apart_s: float) -> bool:

@@ -11,10 +11,11 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import EdgeError, PeerError, ProviderError, SinkError
-from edgesdk.fleet.providers.interface import Ask, Host, Provider, in_parallel
+from edgesdk.fleet.providers.interface import Ask, Host, Provider
 from edgesdk.runtime.accounting.ledger import key_of, read_tail
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.sinks.jsonl import JsonLinesSink
+from edgesdk.support.node_requests import fan_out
 from edgesdk.support.records import ResultRecord
 
 log = logging.getLogger(__name__)
@@ -162,4 +163,4 @@ class ResultProvider:
 
         # In parallel, so that a machine that has just died does not hold back the others' results.
         while not self._stop.wait(_EVERY_S):
-            in_parallel(fetch, list(self._hosts.values()))
+            fan_out(fetch, list(self._hosts.values()))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.status import MemberStatus, StatusCollector
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import EdgeError, ProviderError
 from edgesdk.fleet.providers.interface import Host
+
+_STATUS_S = 5.0
 
 
 class ExistingNodes:
@@ -33,11 +36,12 @@ class ExistingNodes:
         """The latest status of each listed node."""
         self._kind_of = kind_of
         self._hosts: dict[str, Host] = {}
-        self._collector = StatusCollector(
-            lambda address, verb, body: request(operator, address, verb, body),
-            operator.fingerprint,
-            start,
-        )
+
+        def send(address: tuple[str, int], verb: str, body: Any, timeout_s: float) -> Any:
+            return request(operator, address, verb, body, timeout=max(timeout_s, _STATUS_S))
+
+        # The fleet polls, and judges a silent node by itself.
+        self._collector = StatusCollector(send, operator.fingerprint, start, retry=False)
 
     def hosts(self) -> Mapping[str, Host]:
         try:

@@ -5,14 +5,11 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, runtime_checkable
 
 from edgesdk.support.backoff import Backoff
-
-_AT_ONCE = 8
 
 Ask = Callable[[tuple[str, int], str, Any], Any]
 """Sends (address, verb, body) and returns the response, or raises EdgeError. Must be thread-safe.
@@ -82,28 +79,6 @@ class WatchedProvider(Provider, Protocol):
 
     def wait_until_stopped(self, within_s: float) -> bool:
         """Waits until nothing is left of the stopped machines; False after the timeout."""
-
-
-def in_parallel(work: Callable[[Host], object], hosts: Sequence[Host]) -> None:
-    """Calls *work* for each of *hosts* on a few threads, and waits for them.
-
-    Unlike those of an executor, the threads do not delay the exit of the process.
-    """
-    left = deque(hosts)
-
-    def run() -> None:
-        while True:
-            try:
-                host = left.popleft()
-            except IndexError:
-                return
-            work(host)
-
-    threads = [threading.Thread(target=run, daemon=True) for _ in hosts[:_AT_ONCE]]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
 
 
 class LaunchBackoff:

@@ -37,7 +37,7 @@ THREADS = 1
 """Inference threads per node. The four nodes share this machine."""
 
 _STOP_S = 4.0
-_ASK_S = 2.0
+_RELOAD_S = 2.0
 _AGAIN_S = 3.0  # delay before a crashed node restarts, long enough to be visible
 
 
@@ -93,12 +93,14 @@ class DemoCluster:
             authority.add(scene.name, out=own / "node.bundle")
             self.agents.append(DemoAgent(scene, own, port, NodeProcess(own, log="agent.log")))
         addresses = [("127.0.0.1", agent.port) for agent in self.agents]
-        self._status = StatusCollector(self._ask, self._operator.fingerprint, addresses)
+        self._status = StatusCollector(
+            self._send, self._operator.fingerprint, addresses, retry=False
+        )
 
-    def _ask(self, address: tuple[str, int], verb: str, body: Any) -> Any:
+    def _send(self, address: tuple[str, int], verb: str, body: Any, timeout_s: float) -> Any:
         from edgesdk.cluster.transport.endpoint import request
 
-        return request(self._operator, address, verb, body, timeout=_ASK_S)
+        return request(self._operator, address, verb, body, timeout=timeout_s)
 
     def poll(self) -> None:
         """Retries unconfirmed reloads, and updates :attr:`newest` and :attr:`reachable`."""
@@ -143,7 +145,7 @@ class DemoCluster:
     def _reload(self) -> None:
         def reload(agent: DemoAgent) -> None:
             with suppress(EdgeError):  # it is slow, starting, or has just been killed
-                self._ask(("127.0.0.1", agent.port), "reload", None)
+                self._send(("127.0.0.1", agent.port), "reload", None, _RELOAD_S)
                 agent.needs_reload = False
 
         with ThreadPoolExecutor(len(self.agents)) as pool:

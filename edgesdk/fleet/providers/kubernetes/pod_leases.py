@@ -13,8 +13,9 @@ import msgspec
 
 from edgesdk.cluster.enrolment.lease import LeaseReply, LeaseRequest
 from edgesdk.errors import EdgeError, PeerError
-from edgesdk.fleet.providers.interface import Host, in_parallel
+from edgesdk.fleet.providers.interface import Host
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
+from edgesdk.support.node_requests import fan_out
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class PodLeases:
             for name, known in self._contacts.items()
             if name not in peers or now_s - known.at_s >= self._every_s
         ]
-        in_parallel(contact, due)
+        fan_out(contact, due)
 
     def _renew(self, known: _Contact, peers: tuple[tuple[str, int], ...], revoked: bytes) -> None:
         known.at_s = asked_s = time.monotonic()

@@ -1,0 +1,137 @@
+"""Typed requests to nodes, and the fan-out that sends one to many of them.
+
+It knows no transport, so that any package can declare a request. ``verbs.py`` is the server's side.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from edgesdk.errors import EdgeError, MalformedMessage, PeerError
+
+Body = TypeVar("Body")
+Reply = TypeVar("Reply")
+Target = TypeVar("Target", bound=Hashable)
+
+Send = Callable[[Target, str, Any, float], Any]
+"""Sends a verb and its body to a node with a timeout in seconds, and returns the untrusted reply.
+Raises EdgeError. Must be thread-safe."""
+
+UNKNOWN_VERB = "is unknown to this version"
+"""Ends a node's refusal of a verb that it lacks. Released nodes give no other sign of that."""
+
+_MAX_THREADS = 32
+_MAX_ATTEMPTS = 3
+
+
+class NodeTooOld(PeerError):
+    """Reports a node whose release does not have the request."""
+
+
+@dataclass
+class Replies(Generic[Target, Reply]):
+    """The outcome of a fan-out: each node is in *answers* or in *errors*, in the order given."""
+
+    answers: dict[Target, Reply] = field(default_factory=dict)
+    errors: dict[Target, EdgeError] = field(default_factory=dict)
+
+    def reasons(self, too_old: str = "") -> dict[Target, str]:
+        """Returns the message of each error; *too_old*, if given, for a NodeTooOld."""
+        return {
+            node: too_old if too_old and isinstance(error, NodeTooOld) else str(error)
+            for node, error in self.errors.items()
+        }
+
+
+@dataclass(frozen=True)
+class NodeRequest(Generic[Body, Reply]):
+    """One kind of request, with the types of its body and its reply.
+
+    reply_type: ``Reply`` again, which msgspec needs at run time.
+    timeout_s: for the first attempt.
+    total_s: if this is longer, a node that missed the first attempt is asked again for the rest of
+        it, because a busy node is not offline. Only for a request that is safe to repeat.
+    """
+
+    verb: str
+    reply_type: Any
+    timeout_s: float
+    total_s: float = 0.0
+
+    def read_reply(self, reply: Any) -> Reply:
+        """Validates an untrusted *reply*. Raises MalformedMessage."""
+        try:
+            validated: Reply = msgspec.convert(reply, self.reply_type)
+        except msgspec.ValidationError as error:
+            raise MalformedMessage(
+                f"this version of edgesdk cannot read the node's response to {self.verb!r} "
+                f"({error}); install the same version on both machines"
+            ) from None
+        return validated
+
+    def ask(self, send: Send[Target], node: Target, body: Body, *, retry: bool = True) -> Reply:
+        """Returns the reply of *node*. Raises EdgeError, which may be NodeTooOld."""
+        deadline = time.monotonic() + (self.total_s if retry else 0.0)
+        timeout_s, attempts = self.timeout_s, 0
+        while True:
+            try:
+                return self.read_reply(send(node, self.verb, body, timeout_s))
+            except PeerError as error:  # noqa: PERF203
+                if UNKNOWN_VERB in str(error):
+                    raise NodeTooOld(str(error), cause=error.cause) from None
+                timeout_s, attempts = deadline - time.monotonic(), attempts + 1
+                if error.cause != "silent" or timeout_s <= 0 or attempts == _MAX_ATTEMPTS:
+                    raise
+
+    def ask_all(
+        self, send: Send[Target], nodes: Iterable[Target], body: Body
+    ) -> Replies[Target, Reply]:
+        """Asks all *nodes* concurrently."""
+        return fan_out(lambda node: self.ask(send, node, body), nodes)
+
+
+def fan_out(call: Callable[[Target], Reply], nodes: Iterable[Target]) -> Replies[Target, Reply]:
+    """Runs *call* for all *nodes* concurrently, so that one that hangs delays no other.
+
+    An EdgeError is that node's outcome; any other exception is raised once all calls have ended.
+    """
+    ordered = list(dict.fromkeys(nodes))
+    pending = deque(ordered)
+    answers: dict[Target, Reply] = {}
+    exceptions: dict[Target, Exception] = {}
+
+    def work() -> None:
+        while True:
+            try:
+                node = pending.popleft()
+            except IndexError:
+                return
+            try:
+                answers[node] = call(node)
+            except Exception as error:
+                exceptions[node] = error
+
+    # Daemon threads, unlike an executor's, do not delay the exit of the process.
+    count = min(len(ordered), _MAX_THREADS)
+    threads = [threading.Thread(target=work, name="fan-out", daemon=True) for _ in range(count)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+    replies: Replies[Target, Reply] = Replies()
+    for node in ordered:
+        if node in answers:
+            replies.answers[node] = answers[node]
+        elif isinstance(exception := exceptions[node], EdgeError):
+            replies.errors[node] = exception
+        else:
+            raise exception
+    return replies
