@@ -19,8 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import CaptureSupervisor
 from edgesdk.config import Config
@@ -50,7 +48,6 @@ from edgesdk.runtime.node_spec import (
     NodeSpec,
     Pairs,
     cache_directory,
-    compare,
     node_name,
     resolve,
     state_directory,
@@ -67,8 +64,8 @@ from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
 from edgesdk.runtime.privacy import CameraPrivacy
+from edgesdk.runtime.reload import Reloader
 from edgesdk.runtime.shm_cleanup import remove_stale
-from edgesdk.sinks import Sink
 from edgesdk.support.records import RunSummary, SinkStats
 from edgesdk.support.snapshot import (
     ApplicationHealth,
@@ -88,11 +85,6 @@ _EXECUTORS_S = 0.9
 _DISPATCHER_S = 1.3
 _SINKS_S = 1.7
 _SINKS_LEAST_S = 0.2
-# After a reload, the previous plan's frames have completed or been dropped within this time.
-_LEAVE_S = 6.0
-_SWITCH_S = 10.0
-_CLOSE_SINKS_S = 1.0
-_LOOK_S = 0.02
 # Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
 # postprocessing are therefore grouped for as many inferences as fit into this time.
 _SERIAL_NS = 160_000_000
@@ -156,7 +148,7 @@ class Node(DeprecatedNodeMembers):
         except BaseException:
             self._workers.close()
             raise
-        self._began_with = config = self.spec.config
+        config = self.spec.config
         if not assembled:
             warn_unapplied(config, member=member is not None, history=history is not None)
         self.name = node_name(config.node)
@@ -168,8 +160,7 @@ class Node(DeprecatedNodeMembers):
         self._applying = threading.Lock()
         self._stopping = threading.Event()
         self._finished = threading.Event()
-        self._since: Pairs = dict.fromkeys(self.spec.pairs, 0)
-        self._reloads = 0
+        self._reloader = Reloader(self, self.spec, self._stopping, self._finished)
         self.plan: ExecutionPlan | None = None
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, of applications and of the pool
         self.pool: Callable[[], PoolView | None] | None = None
@@ -340,7 +331,9 @@ class Node(DeprecatedNodeMembers):
             lift = False
             try:
                 after = self._resolve(config)
-                changes = self._reload(after, progress, cancel, states or {}, awaiting or {})
+                changes = self._reloader.reload(
+                    after, progress, cancel, states or {}, awaiting or {}
+                )
                 lift = not keep_quarantine
             finally:
                 self._workers.keep(self.spec.applications, lift=lift)
@@ -502,84 +495,6 @@ class Node(DeprecatedNodeMembers):
         exchange = getattr(self.inference.member, "exchange_pressure", None)  # a placer has none
         return () if exchange is None else exchange(pressure)
 
-    def _reload(
-        self,
-        after: NodeSpec,
-        progress: Progress,
-        cancel: threading.Event,
-        states: States,
-        awaiting: Mapping[str, int],
-    ) -> Changes:
-        """Reconfigures in three steps: does everything that can fail while the node keeps running,
-        switches on the dispatcher between two frames, then releases unused resources.
-        """
-        manager, store, dispatcher = self.pipeline_manager, self.result_store, self.dispatcher
-        before, was = self.spec, self.plan
-        assert was is not None
-        after.check(before)
-        self._reloads += 1
-        began_ns = time.monotonic_ns()
-        since = after.since(before, self._since, self._reloads)
-        plan, fallbacks = self._compile(after, since, progress, cancel)
-        self.model_manager.check(plan.models)
-        registry = self.inference.operator_registry
-        loaded, operators = set(self.model_manager.models), registry.ids
-        opened = store.sinks.opened()
-        diff: PipelineDiff | None = None
-        switched = threading.Event()
-        try:
-            models = self._load_models(plan, progress, cancel)
-            sinks = store.open_declared(plan)
-            everything = self._everything(before, after)
-            offered = self._offered(after, plan)
-            installed = registry.add(offered)
-            found = diff = manager.prepare(after, plan, models, sinks, states)
-            until = time.monotonic() + _SWITCH_S
-
-            def go_over() -> None:
-                if not self._stopping.is_set() and time.monotonic() < until:
-                    self._finished.clear()  # there may be cameras again
-                    store.everything, self._since = everything, since
-                    spent_ns = time.monotonic_ns() - began_ns
-                    self._switch(found, {c: ns + spent_ns for c, ns in awaiting.items()})
-                    switched.set()
-
-            dispatcher.call(go_over, _SWITCH_S)
-            if not switched.is_set():
-                if self._stopping.is_set():
-                    raise Cancelled("the node was stopped")
-                raise EdgeError("the node's dispatcher does not respond")
-        except BaseException:
-            if diff is not None:
-                manager.disconnect(diff.pipelines.values())
-            registry.keep(operators)
-            self.model_manager.unload_all(self.model_manager.models.keys() - loaded)
-            store.sinks.close_some(set(store.sinks.opened()) - set(opened), _CLOSE_SINKS_S)
-            raise
-        self.fallbacks["applications"] = fallbacks
-        registry.rebind(offered)
-        self.model_manager.keep(models.keys())
-        end = time.monotonic() + _LEAVE_S
-        while not manager.settled() and time.monotonic() < end:
-            if self._stopping.wait(_LOOK_S):
-                break
-        dispatcher.call(lambda: manager.forget(diff), _SWITCH_S)
-        manager.disconnect(diff.replaced)
-        manager.hand_over(diff)
-        self.executor_pool.weigh(plan)
-        unused = set(store.sinks.opened()) - {*everything, *sinks}
-        if unused:
-            store.sinks.close_some(unused, _CLOSE_SINKS_S)
-            dispatcher.call(lambda: store.forget(unused), _SWITCH_S)
-        registry.keep(installed)
-        unloaded = self.model_manager.settle(models, was.models)
-        here = self.model_manager.models.keys() & models.keys()
-        return msgspec.structs.replace(
-            compare(before, after, was, plan, began_with=self._began_with),
-            models_loaded=sorted(models[digest].card.name for digest in here - loaded),
-            models_unloaded=sorted(unloaded),
-        )
-
     def _switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:
         """Applies *diff*. Runs on the dispatcher."""
         self.privacy.apply(diff.spec.cameras)
@@ -604,17 +519,6 @@ class Node(DeprecatedNodeMembers):
         *spec* compiled as *plan*.
         """
         return [spec.idle(self.registry.resolve), plan] if self.placed else []
-
-    def _everything(self, before: NodeSpec, after: NodeSpec) -> list[Sink]:
-        """Returns the sinks that receive the records of all applications from now on."""
-        store = self.result_store
-        if after.out == before.out:
-            return store.everything
-        gone = None if before.out is None else str(before.out)
-        kept = [s for s in store.everything if not (s.writes_file and s.target == gone)]
-        if after.out is not None:
-            kept.append(store.sinks.open("jsonl", {"path": after.out}))
-        return kept
 
     def _keep_pixels(self, camera: str, keep: bool) -> None:
         feed = self.feeds.get(camera)

@@ -1,0 +1,186 @@
+"""Switches a running node to another configuration, without disturbing unchanged streams."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from edgesdk.errors import Cancelled, EdgeError
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.runtime.models.manager import (
+    Progress,
+)
+from edgesdk.runtime.models.session import KnownModel
+from edgesdk.runtime.node_spec import (
+    Changes,
+    NodeSpec,
+    Pairs,
+    compare,
+)
+from edgesdk.runtime.pipeline.operator_state import States
+from edgesdk.runtime.pipeline_manager import PipelineDiff
+from edgesdk.sinks import Sink
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.node import Node
+
+# The previous plan's frames have completed or been dropped within this time.
+_SETTLE_S = 6.0
+_SWITCH_S = 10.0
+_CLOSE_SINKS_S = 1.0
+_POLL_S = 0.02
+
+
+@dataclass(frozen=True)
+class _Prepared:
+    """What the new configuration needs, ready but not in use yet."""
+
+    models: dict[str, KnownModel]
+    declared_sinks: list[Sink]
+    shared_sinks: list[Sink]
+    offered_plans: list[ExecutionPlan]
+    operator_ids: frozenset[str]
+    diff: PipelineDiff
+
+
+class Reloader:
+    """Reconfigures *node*, whose first configuration is *spec*. The node serialises the calls.
+
+    It is a part of the node, and shares the private steps that a start also takes.
+
+    A reload has three steps: do everything that can fail while the node keeps running, switch on
+    the dispatcher between two frames, and release what is no longer used.
+
+    stopping: is set when the node stops.
+    finished: is set while all cameras have ended.
+    """
+
+    def __init__(
+        self, node: Node, spec: NodeSpec, stopping: threading.Event, finished: threading.Event
+    ) -> None:
+        self._node, self._stopping, self._finished = node, stopping, finished
+        self._first_config = spec.config
+        self._reloads = 0
+        self._since: Pairs = dict.fromkeys(spec.pairs, 0)  # the reload that started each stream
+
+    def reload(
+        self,
+        spec: NodeSpec,
+        progress: Progress,
+        cancel: threading.Event,
+        states: States,
+        awaiting: Mapping[str, int],
+    ) -> Changes:
+        """Implements :meth:`Node.apply <edgesdk.runtime.Node.apply>`."""
+        node = self._node
+        old_spec, old_plan = node.spec, node.plan
+        assert old_plan is not None
+        spec.check(old_spec)
+        self._reloads += 1
+        start_ns = time.monotonic_ns()
+        since = spec.since(old_spec, self._since, self._reloads)
+        plan, fallbacks = node._compile(spec, since, progress, cancel)
+        node.model_manager.check(plan.models)
+
+        operators, sinks = node.inference.operator_registry, node.result_store.sinks
+        old_models, old_operator_ids = set(node.model_manager.models), operators.ids
+        old_sinks = sinks.opened()
+        prepared: _Prepared | None = None
+        try:
+            prepared = self._prepare(spec, plan, progress, cancel, states)
+            self._switch(prepared, since, awaiting, start_ns)
+        except BaseException:
+            if prepared is not None:
+                node.pipeline_manager.disconnect(prepared.diff.pipelines.values())
+            operators.keep(old_operator_ids)
+            node.model_manager.unload_all(node.model_manager.models.keys() - old_models)
+            sinks.close_some(set(sinks.opened()) - set(old_sinks), _CLOSE_SINKS_S)
+            raise
+
+        node.fallbacks["applications"] = fallbacks
+        self._release_unused(prepared, plan)
+        unloaded = node.model_manager.settle(prepared.models, old_plan.models)
+        loaded = (node.model_manager.models.keys() & prepared.models.keys()) - old_models
+        return msgspec.structs.replace(
+            compare(old_spec, spec, old_plan, plan, began_with=self._first_config),
+            models_loaded=sorted(prepared.models[digest].card.name for digest in loaded),
+            models_unloaded=sorted(unloaded),
+        )
+
+    def _prepare(
+        self,
+        spec: NodeSpec,
+        plan: ExecutionPlan,
+        progress: Progress,
+        cancel: threading.Event,
+        states: States,
+    ) -> _Prepared:
+        node = self._node
+        models = node._load_models(plan, progress, cancel)
+        declared_sinks = node.result_store.open_declared(plan)
+        shared_sinks = self._shared_sinks(node.spec, spec)
+        offered_plans = node._offered(spec, plan)
+        operator_ids = node.inference.operator_registry.add(offered_plans)
+        diff = node.pipeline_manager.prepare(spec, plan, models, declared_sinks, states)
+        return _Prepared(models, declared_sinks, shared_sinks, offered_plans, operator_ids, diff)
+
+    def _shared_sinks(self, before: NodeSpec, after: NodeSpec) -> list[Sink]:
+        """Returns the sinks that receive the records of all applications from now on."""
+        store = self._node.result_store
+        if after.out == before.out:
+            return store.everything
+        old_file = None if before.out is None else str(before.out)
+        sinks = [s for s in store.everything if not (s.writes_file and s.target == old_file)]
+        if after.out is not None:
+            sinks.append(store.sinks.open("jsonl", {"path": after.out}))
+        return sinks
+
+    def _switch(
+        self, prepared: _Prepared, since: Pairs, awaiting: Mapping[str, int], start_ns: int
+    ) -> None:
+        """Puts *prepared* into use on the dispatcher. Raises Cancelled and EdgeError."""
+        node = self._node
+        deadline = time.monotonic() + _SWITCH_S
+        switched = threading.Event()
+
+        def switch() -> None:
+            if self._stopping.is_set() or time.monotonic() >= deadline:
+                return
+            self._finished.clear()  # there may be cameras again
+            node.result_store.everything, self._since = prepared.shared_sinks, since
+            spent_ns = time.monotonic_ns() - start_ns
+            extended = {camera: until_ns + spent_ns for camera, until_ns in awaiting.items()}
+            node._switch(prepared.diff, extended)
+            switched.set()
+
+        node.dispatcher.call(switch, _SWITCH_S)
+        if not switched.is_set():
+            if self._stopping.is_set():
+                raise Cancelled("the node was stopped")
+            raise EdgeError("the node's dispatcher does not respond")
+
+    def _release_unused(self, prepared: _Prepared, plan: ExecutionPlan) -> None:
+        """Waits for the previous plan's frames, then closes its pipelines, sinks and operators."""
+        node, diff = self._node, prepared.diff
+        pipelines, store = node.pipeline_manager, node.result_store
+        operators = node.inference.operator_registry
+        operators.rebind(prepared.offered_plans)
+        node.model_manager.keep(prepared.models.keys())
+        deadline = time.monotonic() + _SETTLE_S
+        while not pipelines.settled() and time.monotonic() < deadline:
+            if self._stopping.wait(_POLL_S):
+                break
+        node.dispatcher.call(lambda: pipelines.forget(diff), _SWITCH_S)
+        pipelines.disconnect(diff.replaced)
+        pipelines.hand_over(diff)
+        node.executor_pool.weigh(plan)
+        unused = set(store.sinks.opened()) - {*prepared.shared_sinks, *prepared.declared_sinks}
+        if unused:
+            store.sinks.close_some(unused, _CLOSE_SINKS_S)
+            node.dispatcher.call(lambda: store.forget(unused), _SWITCH_S)
+        operators.keep(prepared.operator_ids)
