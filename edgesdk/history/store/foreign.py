@@ -13,7 +13,6 @@ import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
-from fractions import Fraction
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -21,10 +20,11 @@ from typing import NamedTuple
 import numpy as np
 
 from edgesdk.capture.recording.recorder import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
-from edgesdk.errors import UsageError
+from edgesdk.errors import CaptureError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_files import read_rows
 from edgesdk.history.store.mediamtx import MAX_OFFSET_NS, parse_name, start_times
+from edgesdk.history.video.reader import open_video, presentation_us
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
@@ -118,8 +118,6 @@ def _index(camera: Path, file: _File, after: _File | None) -> None:
     *after* is the next file. Names have whole seconds, so a file may appear to overlap the next
     one; its timestamps are then compressed.
     """
-    import av
-
     link = _link(camera, file.begins_ns)
     folder, file_ms = link.parent, file.begins_ns % HOUR // 1_000_000
     if link.is_symlink():
@@ -131,19 +129,15 @@ def _index(camera: Path, file: _File, after: _File | None) -> None:
         link.unlink()
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
-        with av.open(str(file.path)) as video:
-            stream = video.streams.video[0]
+        with open_video(file.path) as (container, stream):
             size = stream.codec_context.width, stream.codec_context.height
             rate = float(stream.average_rate or 0)
             found = sorted(
-                (
-                    int(packet.pts * packet.time_base * 1_000_000 + Fraction(1, 2)),
-                    packet.is_keyframe,
-                )
-                for packet in video.demux(stream)
+                (presentation_us(packet, stream), packet.is_keyframe)
+                for packet in container.demux(stream)
                 if packet.size and packet.pts is not None and packet.pts >= 0 and packet.time_base
             )
-    except (av.error.FFmpegError, IndexError):
+    except CaptureError:
         return  # being written, or damaged
     rows = np.zeros(len(found), FRAME_ROW)
     rows["file_ms"], rows["rate"] = file_ms, rate

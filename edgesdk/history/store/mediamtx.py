@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from edgesdk.errors import UsageError
+from edgesdk.errors import CaptureError, UsageError
+from edgesdk.history.video.reader import open_video
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["MAX_OFFSET_NS", "ZONE_VARIABLE", "Segment", "parse_name", "start_times"]
@@ -147,11 +148,9 @@ def _header_ns(path: Path) -> int | None:
 
 def _written_from_ns(path: Path) -> int | None:
     """Returns the file's modification time minus its duration."""
-    import av
-
     try:
-        with av.open(str(path), options={"protocol_whitelist": "file"}) as video:
-            microseconds = video.duration
+        with open_video(path) as (container, _):
+            microseconds = container.duration
         return None if microseconds is None else path.stat().st_mtime_ns - microseconds * 1000
-    except (av.error.FFmpegError, OSError):
+    except (CaptureError, OSError):
         return None

@@ -24,6 +24,7 @@ from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
 from edgesdk.history.video.frames import pixels_of
+from edgesdk.history.video.reader import open_video, upright_pixels
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.registry import quality_of
 from edgesdk.models.score_head import (
@@ -100,18 +101,11 @@ def recorded_pictures(
 
 def film_pictures(uri: str, most: int) -> Iterator[SeenPicture]:
     """Yields up to *most* frames spread over a video. Raises CaptureError."""
-    import av
-
-    try:
-        with av.open(uri) as film:
-            stream = film.streams.video[0]
-            step = max(1, (stream.frames or 10 * most) // most)
-            for number, frame in enumerate(itertools.islice(film.decode(stream), step * most)):
-                if number % step == 0:
-                    utc_ns = round((frame.time or 0) * 1e9) + 1
-                    yield SeenPicture(utc_ns, frame.to_ndarray(format="bgr24"))
-    except (av.error.FFmpegError, IndexError, OSError) as error:
-        raise CaptureError(f"{uri}: {error}") from None
+    with open_video(uri) as (container, stream):
+        step = max(1, (stream.frames or 10 * most) // most)
+        for frame in itertools.islice(container.decode(stream), 0, step * most, step):
+            utc_ns = round((frame.time or 0) * 1e9) + 1
+            yield SeenPicture(utc_ns, upright_pixels(frame, stream))
 
 
 def teacher_of(card: ModelCard, registry: ModelRegistry) -> ModelCard:

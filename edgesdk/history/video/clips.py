@@ -14,13 +14,14 @@ import av
 import numpy as np
 
 from edgesdk.capture.recording.files import video_name
-from edgesdk.errors import HistoryError, UsageError
+from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder
 from edgesdk.history.video.frame_times import FrameTimes
 from edgesdk.history.video.frames import displayed_size
 from edgesdk.history.video.open_gop import preceding_gop
 from edgesdk.history.video.overlay import Overlay
+from edgesdk.history.video.reader import open_video
 from edgesdk.support.durations import format_time
 from edgesdk.support.time_units import SECOND
 
@@ -122,8 +123,8 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
 
 def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes] | None:
     """Returns codec, width, height and parameter sets of *segment*; None if it is unreadable."""
-    with suppress(av.error.FFmpegError, IndexError, OSError), av.open(str(segment.path)) as video:
-        context = video.streams.video[0].codec_context
+    with suppress(CaptureError), open_video(segment.path) as (_, stream):
+        context = stream.codec_context
         codec = context.codec.canonical_name
         return codec, context.width, context.height, context.extradata or b""
     return None
@@ -261,6 +262,7 @@ class _ClipClock:
 def _reading(segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
     """Yields the open file, or None if retention has just deleted it."""
     try:
+        # Not open_video: an error in the block may be the output's, such as a full disk.
         video = av.open(str(segment.path))
     except (av.error.FFmpegError, OSError):
         damaged.append(str(segment.path))

@@ -14,6 +14,8 @@ from typing import Any
 import av
 
 from edgesdk.capture.recording.files import HOUR_MS, hour_folder, video_ms
+from edgesdk.errors import CaptureError
+from edgesdk.history.video.reader import open_video
 
 _GAP_MS = 2000
 
@@ -23,7 +25,7 @@ def preceding_gop(file: Path) -> list[Any]:
 
     The packets have no timestamps, so neither have the frames that a decoder makes of them.
     """
-    with suppress(av.error.FFmpegError, IndexError, OSError, ValueError):
+    with suppress(CaptureError, IndexError, OSError, ValueError):
         name = f"{file.parent.parent.name} {file.parent.name}"
         hour = datetime.strptime(name, "%Y-%m-%d %H").replace(tzinfo=timezone.utc)
         hour_ms = int(hour.timestamp()) * 1000
@@ -35,9 +37,9 @@ def preceding_gop(file: Path) -> list[Any]:
         }
         start_ms = hour_ms + (video_ms(file.name) or 0)
         before_ms = max(ms for ms in starts if ms < start_ms)
-        with av.open(str(starts[before_ms])) as video:
+        with open_video(starts[before_ms]) as (container, stream):
             gop: list[Any] = []
-            for packet in video.demux(video.streams.video[0]):
+            for packet in container.demux(stream):
                 if packet.is_keyframe:
                     gop.clear()
                 if packet.size and packet.pts is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import struct
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from edgesdk.history.node_history import LiveHistory
 from edgesdk.history.replay.runner import node_of_the_past
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
-from edgesdk.history.tuning.adaptation import examine
+from edgesdk.history.tuning.adaptation import examine, film_pictures
 from edgesdk.models.score_head import LabelledPicture, brightened, gain_of
 from edgesdk.runtime import Node
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel
@@ -174,3 +175,19 @@ def test_verdicts_on_recorded_pictures_change_scores_until_they_are_undone(
 
     assert adapt("--undo")["head"] is None
     assert lamps_win(run()) == 120
+
+
+def test_the_frames_of_a_rotated_video_are_upright(tmp_path: Path) -> None:
+    file = tmp_path / "portrait.mp4"
+    with av.open(str(file), "w") as container:
+        stream = container.add_stream("mpeg4", rate=5, width=64, height=32)
+        frame = av.VideoFrame.from_ndarray(np.zeros((32, 64, 3), np.uint8), format="bgr24")
+        container.mux([*stream.encode(frame), *stream.encode(None)])
+    # The track header's matrix, which follows the movie header's: a quarter turn.
+    identity = struct.pack(">9i", 1 << 16, 0, 0, 0, 1 << 16, 0, 0, 0, 1 << 30)
+    quarter_turn = struct.pack(">9i", 0, 1 << 16, 0, -1 << 16, 0, 0, 0, 0, 1 << 30)
+    before, _, after = file.read_bytes().rpartition(identity)
+    file.write_bytes(before + quarter_turn + after)
+
+    (sample,) = film_pictures(str(file), 1)
+    assert sample.image.shape == (64, 32, 3)
