@@ -21,7 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,7 +39,6 @@ from edgesdk.errors import (
     ModelError,
     ModelInvalid,
     ModelUnsupported,
-    UsageError,
 )
 from edgesdk.inference import (
     API,
@@ -51,6 +50,7 @@ from edgesdk.inference import (
     Tensors,
     Ticket,
     open_session,
+    rules,
 )
 from edgesdk.inference.host import resident_bytes
 from edgesdk.inference.session import close, samples
@@ -269,12 +269,11 @@ class BackendConformance:
         assert spec.backend_version == backend.probe().version
         assert spec.executed_on
         for batch in spec.batches:
-            outputs = session.infer(stack(spec, batch))
-            for described in spec.outputs:
-                found = outputs[described.name]
-                assert str(found.dtype) == described.dtype
-                want = (described.shape[0] or 1) * batch, *described.shape[1:]
-                assert all(w in (None, n) for w, n in zip(want, found.shape, strict=True))
+            batched = [
+                replace(output, shape=((output.shape[0] or 1) * batch, *output.shape[1:]))
+                for output in spec.outputs
+            ]
+            rules.outputs_match_the_description(batched, session.infer(stack(spec, batch)))
 
     def test_a_row_of_a_batch_gets_what_it_gets_alone(
         self, session: Session, models: ConformanceModels
@@ -302,6 +301,7 @@ class BackendConformance:
         self, session: Session
     ) -> None:
         image = stack(session.describe(), 1)["image"]
+        rules.invalid_inputs_are_refused(session, {"image": image})
         wrong: list[tuple[Any, str]] = [
             ({"picture": image}, r"'picture'.*'image'"),
             ({}, "'image' is missing"),
@@ -329,14 +329,7 @@ class BackendConformance:
         assert strided.tobytes() == before
 
     def test_outputs_are_never_overwritten(self, session: Session) -> None:
-        one, two = samples(session.describe().inputs, 2)
-        first = session.infer(one)
-        kept = {name: array.copy() for name, array in first.items()}
-        session.infer(two)
-        session.submit(two).result(30)
-        for name, array in first.items():
-            assert np.array_equal(array, kept[name])
-            assert array.flags.writeable
+        rules.outputs_are_not_overwritten(session, *samples(session.describe().inputs, 2))
 
     # Tickets, threads, the GIL, unloading, and memory over time
 
@@ -381,22 +374,14 @@ class BackendConformance:
     def test_threads_that_infer_at_once_get_their_own_answers(
         self, session: Session, models: ConformanceModels
     ) -> None:
-        asked = samples(session.describe().inputs, 4)
-        wrong: list[Any] = []
+        inputs = samples(session.describe().inputs, 4)
+        expected = [models.answer(sample["image"]) for sample in inputs]
 
-        def ask(one: Tensors) -> None:
-            want = models.answer(one["image"])
-            for _ in range(10):
-                got = session.infer(one)
-                wrong.extend(k for k in want if not close(got[k], want[k]))
+        def check(index: int, outputs: Tensors) -> None:
+            for name, array in expected[index].items():
+                assert close(outputs[name], array), name
 
-        threads = [threading.Thread(target=ask, args=(one,)) for one in asked]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(60)
-        assert not wrong
-        assert not any(t.is_alive() for t in threads)
+        rules.threads_get_their_own_outputs(session, inputs, check)
 
     def test_the_gil_is_free_during_infer(
         self, backend: Backend, models: ConformanceModels, on: str
@@ -433,12 +418,7 @@ class BackendConformance:
     def test_unload_twice_is_harmless_and_infer_after_it_says_so(self, fresh: Session) -> None:
         inputs = stack(fresh.describe(), 1)
         fresh.infer(inputs)
-        fresh.unload()
-        fresh.unload()
-        with pytest.raises(UsageError, match="unloaded"):
-            fresh.infer(inputs)
-        with pytest.raises(UsageError, match="unloaded"):
-            fresh.submit(inputs)
+        rules.unloading_ends_the_session(fresh, inputs)
         assert fresh.describe().batches
         assert fresh.stats().inferences == 1
 

@@ -1,22 +1,21 @@
 """Checks the rules of the backend protocol on this machine's devices, for ``doctor --report``.
 
-These are the checks of :mod:`edgesdk.testing.conformance` that hold for any model, so they also run
-on an accelerator for which no model can be generated. They need neither pytest nor ``onnx``.
+The checks hold for any model, so they also run on an accelerator for which no model can be
+generated. :mod:`edgesdk.inference.rules` has those that the conformance suite shares.
 """
 
 from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from edgesdk.errors import EdgeError, InputMismatch, UsageError
-from edgesdk.inference import Backend, LoadOptions, ModelFile, Session, Tensors, open_session
+from edgesdk.errors import EdgeError
+from edgesdk.inference import Backend, LoadOptions, ModelFile, Session, Tensors, open_session, rules
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.selftest import TOLERANCE, SelfTest, self_test_of
 from edgesdk.inference.session import rows_agree, samples
@@ -24,10 +23,6 @@ from edgesdk.node.diagnostics.trials import installed_for
 
 _SUSTAINED = 100
 _PATIENCE_S = 60
-
-
-class _Violation(Exception):
-    """A rule does not hold."""
 
 
 def check_conformance(backend: Backend, device: str, cache: Path) -> dict[str, Any]:
@@ -57,7 +52,7 @@ class _Suite:
         self._outputs: list[Tensors] = []
 
     def run(self) -> dict[str, Any]:
-        rules = [
+        remaining = [
             *([self.outputs_match_the_cpu] if self._test else []),
             self.outputs_match_the_description,
             self.outputs_are_not_overwritten,
@@ -75,7 +70,7 @@ class _Suite:
             self._options = replace(self._options, store=ArtifactCache(self._folder))
             checks = [_checked(self.the_model_loads_and_runs)]
             try:
-                checks += map(_checked, rules if checks[0]["passed"] else ())
+                checks += map(_checked, remaining if checks[0]["passed"] else ())
             finally:
                 if hasattr(self, "session"):
                     self.session.unload()
@@ -97,40 +92,28 @@ class _Suite:
     def outputs_match_the_cpu(self) -> None:
         assert self._test is not None
         difference = self._test.difference(self.session)
-        _require(difference <= TOLERANCE, f"they differ by {difference:.2g} of the range")
+        rules.require(difference <= TOLERANCE, f"they differ by {difference:.2g} of the range")
 
     def outputs_match_the_description(self) -> None:
-        for spec in self.session.describe().outputs:
-            found = self._outputs[0][spec.name]
-            sizes = zip(spec.shape, found.shape, strict=True)
-            fits = found.dtype == spec.dtype and all(want in (None, n) for want, n in sizes)
-            _require(fits, f"{spec.name!r} is {found.dtype} {list(found.shape)}")
-            _require(bool(np.isfinite(found).all()), f"{spec.name!r} is not finite")
+        rules.outputs_match_the_description(self.session.describe().outputs, self._outputs[0])
 
     def outputs_are_not_overwritten(self) -> None:
-        first = self.session.infer(self._inputs[0])
-        kept = {name: array.copy() for name, array in first.items()}
-        self.session.infer(self._inputs[1])
-        _require(all(np.array_equal(first[k], kept[k]) for k in kept), "a later call changed them")
+        rules.outputs_are_not_overwritten(self.session, self._inputs[0], self._inputs[1])
 
     def batches_match_single_inferences(self) -> None:
         spec, run = self.session.describe(), self.session.infer
         for size in spec.batches[1:]:
-            _require(rows_agree(spec.inputs, run, run, size), f"a batch of {size} differs")
+            rules.require(rows_agree(spec.inputs, run, run, size), f"a batch of {size} differs")
 
     def invalid_inputs_are_refused(self) -> None:
-        wrong_type = {k: v.astype(np.complex64) for k, v in self._inputs[0].items()}
-        wrong_shape = {k: v[np.newaxis] for k, v in self._inputs[0].items()}
-        for inputs in (wrong_type, wrong_shape):
-            _refuses(InputMismatch, self.session.infer, inputs)
+        rules.invalid_inputs_are_refused(self.session, self._inputs[0])
 
     def submitted_inferences_get_their_own_outputs(self) -> None:
         tickets = [self.session.submit(inputs) for inputs in self._inputs]
         self._expect([ticket.result(_PATIENCE_S) for ticket in tickets])
 
     def threads_get_their_own_outputs(self) -> None:
-        with ThreadPoolExecutor(len(self._inputs)) as threads:
-            self._expect(list(threads.map(self.session.infer, self._inputs)))
+        rules.threads_get_their_own_outputs(self.session, self._inputs, self._check_outputs)
 
     def results_are_stable_under_load(self) -> None:
         for _ in range(_SUSTAINED // len(self._inputs)):
@@ -141,12 +124,10 @@ class _Suite:
         with self._model.path.open("rb") as file:
             path.write_bytes(file.read(3))
         model = replace(self._model, path=path, sha256="")
-        _refuses(EdgeError, lambda: self._open(model).unload())
+        rules.require_error(EdgeError, lambda: self._open(model).unload())
 
     def unloading_ends_the_session(self) -> None:
-        self.session.unload()
-        self.session.unload()
-        _refuses(UsageError, self.session.infer, self._inputs[0])
+        rules.unloading_ends_the_session(self.session, self._inputs[0])
 
     def the_model_loads_again(self) -> None:
         self.session = self._open(self._model)
@@ -156,14 +137,16 @@ class _Suite:
         return open_session(self._backend, model, self._device, self._options)
 
     def _expect(self, results: list[Tensors]) -> None:
-        """Requires the outputs that the same inputs gave at first."""
-        for found, expected in zip(results, self._outputs, strict=True):
-            for name, array in expected.items():
-                margin = 1e-3 * float(np.abs(array.astype(np.float64)).max(initial=0))
-                same = found[name].shape == array.shape and np.allclose(
-                    found[name], array, 0, margin
-                )
-                _require(same, f"{name!r} differs from its first result for the same input")
+        for index, outputs in enumerate(results):
+            self._check_outputs(index, outputs)
+
+    def _check_outputs(self, index: int, outputs: Tensors) -> None:
+        """Requires the outputs that input *index* gave at first."""
+        for name, expected in self._outputs[index].items():
+            actual = outputs[name]
+            margin = 1e-3 * float(np.abs(expected.astype(np.float64)).max(initial=0))
+            is_same = actual.shape == expected.shape and np.allclose(actual, expected, 0, margin)
+            rules.require(is_same, f"{name!r} differs from its first result for the same input")
 
 
 def _checked(rule: Callable[[], None]) -> dict[str, Any]:
@@ -171,19 +154,10 @@ def _checked(rule: Callable[[], None]) -> dict[str, Any]:
     try:
         rule()
     except Exception as error:  # a faulty adapter may raise anything
-        text = str(error) if isinstance(error, _Violation) else f"{type(error).__name__}: {error}"
+        text = (
+            str(error)
+            if isinstance(error, rules.RuleViolation)
+            else f"{type(error).__name__}: {error}"
+        )
         found |= {"passed": False, "detail": text, "log": getattr(error, "detail", "")}
     return found
-
-
-def _require(holds: bool, otherwise: str) -> None:
-    if not holds:
-        raise _Violation(otherwise)
-
-
-def _refuses(kind: type[Exception], call: Callable[..., object], *arguments: object) -> None:
-    try:
-        call(*arguments)
-    except kind:
-        return
-    raise _Violation(f"it raised no {kind.__name__}")
