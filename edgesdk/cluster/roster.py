@@ -13,9 +13,11 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.peer_state import Peer
 from edgesdk.errors import BundleError
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import read_dispensable_document
 
 log = logging.getLogger(__name__)
+
+_FORMAT = 1
 
 
 class _Met(msgspec.Struct):
@@ -24,7 +26,7 @@ class _Met(msgspec.Struct):
 
 
 class _RosterFile(msgspec.Struct):
-    schema: int = 1
+    schema: int = _FORMAT
     members: dict[int, _Met] = {}
 
 
@@ -39,10 +41,10 @@ class Roster:
         self._revocations = credentials.revocations
         self._saving = threading.Lock()
         self._members: dict[int, _Met] = {}
-        check_document(self._file, _RosterFile().schema, BundleError)
-        with suppress(OSError, msgspec.DecodeError, ValueError):
-            saved = msgspec.json.decode(self._file.read_bytes(), type=_RosterFile).members
-            self._members = {n: met for n, met in saved.items() if int(met.serial, 16)}
+        saved = read_dispensable_document(self._file, _RosterFile, _FORMAT, BundleError)
+        if saved is not None:
+            with suppress(ValueError):  # a damaged serial number
+                self._members = {n: met for n, met in saved.members.items() if int(met.serial, 16)}
 
     def note(self, peer: Peer) -> None:
         """Remembers *peer*. Never waits: the transport's thread calls it."""

@@ -13,7 +13,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.deployment.records import Release, SignedRecord
 from edgesdk.errors import MalformedMessage, SinkError
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import DamagedDocument, read_document
 
 _FORMAT = 1
 _MAX_BYTES = 16 << 20
@@ -50,23 +50,14 @@ class DeploymentStore:
         self.entries: Mapping[str, StoredDeployment] = {}
         self.problem = ""
         try:
-            check_document(self._file, _FORMAT, SinkError)
-            with self._file.open("rb") as stream:
-                entries = msgspec.json.decode(stream.read(_MAX_BYTES), type=_File).applications
+            saved = read_document(self._file, _File, _FORMAT, SinkError, max_bytes=_MAX_BYTES)
+            entries = {} if saved is None else saved.applications
             if any(entry.signed.record().name != name for name, entry in entries.items()):
-                raise ValueError("a record has the wrong name")
+                raise DamagedDocument("a record has the wrong name")
             self.entries = entries
-        except FileNotFoundError:
-            pass
         except SinkError as error:
             self.problem = str(error)
-        except (
-            OSError,
-            ValueError,
-            RecursionError,
-            msgspec.DecodeError,
-            MalformedMessage,
-        ) as error:
+        except (OSError, DamagedDocument, MalformedMessage) as error:
             self.problem = (
                 f"{self._file} cannot be read ({error}); remove it and restart the node, which "
                 "then fetches the deployments from its peers"

@@ -16,7 +16,7 @@ import msgspec
 from edgesdk.errors import ModelError
 from edgesdk.models.download import locked, storage_error
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import DamagedDocument, read_document
 
 StoredChoices = Callable[[], Mapping[str, str] | None]
 """Returns the model names by requirement with which values were stored. None means that values may
@@ -42,15 +42,13 @@ class ModelChoices(msgspec.Struct, kw_only=True):
 
 def read_choices(file: Path) -> ModelChoices | None:
     """Returns None if there is no *file*. Raises ModelError if it is damaged or too new."""
-    check_document(file, _FORMAT, ModelError)
     try:
-        with file.open("rb") as stream:
-            return msgspec.json.decode(stream.read(_MAX_BYTES), type=ModelChoices)
-    except (FileNotFoundError, NotADirectoryError):
+        return read_document(file, ModelChoices, _FORMAT, ModelError, max_bytes=_MAX_BYTES)
+    except NotADirectoryError:
         return None
     except OSError as error:
         raise ModelError(f"{file} cannot be read: {error.strerror}") from None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except DamagedDocument as error:
         raise ModelError(
             f"{file} is damaged ({error}); delete it, and choose again with edgesdk models choose"
         ) from None

@@ -42,7 +42,7 @@ from edgesdk.runtime.pipeline.operator_state import (
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_address
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import DamagedDocument, check_document, read_document
 from edgesdk.support.verbs import Verb
 
 _FILE = "assignment.json"
@@ -212,16 +212,13 @@ def recall(
     """Returns the assignment of an earlier process, or None. Raises ConfigError where it cannot be
     read."""
     file = state / _FILE
-    check_document(file, _FORMAT, ConfigError)
+    check_document(file, _FORMAT, ConfigError)  # its error must not advise removing the file
     try:
-        with file.open("rb") as stream:
-            data = stream.read(_MAX_BYTES)
-        return read_assignments(msgspec.json.decode(data), folder, programs)
-    except FileNotFoundError:
-        return None
+        document = read_document(file, dict, _FORMAT, ConfigError, max_bytes=_MAX_BYTES)
+        return None if document is None else read_assignments(document, folder, programs)
     except OSError as error:
         raise ConfigError(f"{file}: {error.strerror}") from None
-    except (msgspec.DecodeError, EdgeError) as error:
+    except (DamagedDocument, EdgeError) as error:
         raise ConfigError(
             f"{file}: {error}; remove the file to start without an assignment"
         ) from None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -24,6 +25,12 @@ The files themselves have no field for it, and release 9540f5f takes an unknown 
 _SQLITE_MAGIC = b"SQLite format 3\0"
 _USER_VERSION = slice(60, 64)  # https://www.sqlite.org/fileformat.html#the_database_header
 _MAX_DOCUMENT_BYTES = 16 << 20
+
+T = TypeVar("T")
+
+
+class DamagedDocument(ValueError):
+    """A state file is not the document that it should be. The message names the fault."""
 
 
 class _Marked(msgspec.Struct):
@@ -48,6 +55,58 @@ def check_document(file: Path, supported: int, error: type[EdgeError] = UsageErr
         check_version(file, found.schema, supported, error)
 
 
+def read_document(
+    file: Path,
+    kind: type[T],
+    supported: int,
+    error: type[EdgeError] = UsageError,
+    *,
+    max_bytes: int = _MAX_DOCUMENT_BYTES,
+) -> T | None:
+    """Returns the JSON state *file* as *kind*, or None if there is no such file.
+
+    Raises *error* if its ``schema`` is newer than *supported*, DamagedDocument and OSError.
+    """
+    try:
+        with file.open("rb") as stream:
+            data = stream.read(max_bytes)
+    except FileNotFoundError:
+        return None
+    try:
+        # A newer document need not fit *kind*, so its version is read on its own.
+        with suppress(msgspec.ValidationError):
+            check_version(file, msgspec.json.decode(data, type=_Marked).schema, supported, error)
+        return msgspec.json.decode(data, type=kind)
+    except (ValueError, RecursionError, msgspec.DecodeError) as fault:
+        check_document(file, supported, error)  # it may only be longer than this release allows
+        raise DamagedDocument(str(fault)) from None
+
+
+def read_dispensable_document(
+    file: Path, kind: type[T], supported: int, error: type[EdgeError] = UsageError
+) -> T | None:
+    """Reads a state file that can be rebuilt: None also if it is damaged or unreadable.
+
+    Raises *error* if it is newer than *supported*.
+    """
+    try:
+        return read_document(file, kind, supported, error)
+    except (DamagedDocument, OSError):
+        return None
+
+
+def stored_database_version(file: Path, timeout_s: float) -> int:
+    """Returns ``PRAGMA user_version`` without writing to *file*. Raises sqlite3.Error.
+
+    An ordinary connection would create files, and merge the write-ahead log on closing.
+    """
+    # Without a log, "immutable" also keeps SQLite from creating one.
+    has_log = Path(f"{file.resolve()}-wal").exists()
+    uri = f"{file.absolute().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
+    with closing(sqlite3.connect(uri, uri=True, timeout=timeout_s)) as database:
+        return int(database.execute("PRAGMA user_version").fetchone()[0])
+
+
 def check_database(file: Path, supported: int, error: type[EdgeError] = UsageError) -> None:
     """Checks ``PRAGMA user_version`` of an SQLite file; its reader reports other faults.
 
@@ -60,10 +119,7 @@ def check_database(file: Path, supported: int, error: type[EdgeError] = UsageErr
         if header.startswith(_SQLITE_MAGIC):
             check_version(file, int.from_bytes(header[_USER_VERSION], "big"), supported, error)
         if file.with_name(f"{file.name}-wal").exists():  # a killed writer: the header may be stale
-            uri = f"{file.absolute().as_uri()}?mode=ro"
-            with closing(sqlite3.connect(uri, uri=True, timeout=1.0)) as database:
-                found = database.execute("PRAGMA user_version").fetchone()[0]
-            check_version(file, found, supported, error)
+            check_version(file, stored_database_version(file, 1.0), supported, error)
 
 
 def check_folder(folder: Path, supported: int, error: type[EdgeError] = UsageError) -> None:

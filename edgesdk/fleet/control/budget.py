@@ -13,7 +13,7 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import DamagedDocument, read_document
 
 log = logging.getLogger(__name__)
 
@@ -203,21 +203,16 @@ class Account(Budget):
 
 
 def _read(path: Path) -> _File | None:
-    check_document(path, _FORMAT)
     try:
-        with path.open("rb") as file:
-            data = file.read(_MOST_BYTES + 1)
-    except FileNotFoundError:
-        return None
+        record = read_document(path, _File, _FORMAT, max_bytes=_MOST_BYTES)
+        if record is not None:
+            amounts = [record.ended_usd, *(paid.price for paid in record.running.values())]
+            if record.schema != _FORMAT or not all(amount >= 0 for amount in amounts):
+                raise DamagedDocument("unsupported version, or negative amounts")
     except OSError as error:
         raise UsageError(f"{path}: cannot read the spending record: {error.strerror}") from None
-    try:
-        found = msgspec.json.decode(data, type=_File)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        why = str(error)
-    else:
-        amounts = [found.ended_usd, *(paid.price for paid in found.running.values())]
-        if found.schema == _FORMAT and all(amount >= 0 for amount in amounts):
-            return found
-        why = "unsupported version, or negative amounts"
-    raise UsageError(f"{path} is not a valid spending record ({why}); remove it to start at 0")
+    except DamagedDocument as error:
+        raise UsageError(
+            f"{path} is not a valid spending record ({error}); remove it to start at 0"
+        ) from None
+    return record

@@ -23,7 +23,7 @@ from edgesdk.history.store.ownership import MARK_FILE, CameraFolders, FolderMark
 from edgesdk.support.durations import format_period, format_size, format_time
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import read_dispensable_document
 from edgesdk.support.time_units import HOUR, SECOND
 
 log = logging.getLogger(__name__)
@@ -61,10 +61,9 @@ class Housekeeper:
         self._folders, self._disk_space = folders, disk_space
         self._archive = Archive(folders.root)
         self._clock_file = state / _CLOCK_FILE
-        check_document(self._clock_file, ClockRecord().schema, HistoryError)
-        record = None
-        with suppress(OSError, msgspec.DecodeError):
-            record = msgspec.json.decode(self._clock_file.read_bytes(), type=ClockRecord)
+        record = read_dispensable_document(
+            self._clock_file, ClockRecord, ClockRecord().schema, HistoryError
+        )
         self._clock = RetentionClock(record)
         self._marks: dict[str, FolderMark] = {}
         self._told: set[str] = set()

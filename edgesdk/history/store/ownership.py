@@ -20,7 +20,7 @@ from edgesdk.errors import HistoryError
 from edgesdk.history.store.hour_folders import HISTORY_VERSION as HISTORY_VERSION
 from edgesdk.support.durations import DiskSpace, format_period
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import DamagedDocument, read_document
 
 log = logging.getLogger(__name__)
 
@@ -103,13 +103,9 @@ def read_mark(folder: Path) -> FolderMark | None:
     Raises HistoryError where it is damaged or of a newer format, and OSError.
     """
     file = folder / MARK_FILE
-    check_document(file, HISTORY_VERSION, HistoryError)
     try:
-        with file.open("rb") as stream:
-            return msgspec.json.decode(stream.read(_MARK_BYTES), type=FolderMark)
-    except FileNotFoundError:
-        return None
-    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        return read_document(file, FolderMark, HISTORY_VERSION, HistoryError, max_bytes=_MARK_BYTES)
+    except DamagedDocument as error:
         raise HistoryError(
             f"{file} is damaged ({error}); remove it to let a node adopt the folder"
         ) from None

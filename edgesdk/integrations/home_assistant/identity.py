@@ -11,14 +11,13 @@ import re
 import secrets
 import time
 from collections.abc import Collection
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_document
+from edgesdk.support.stores import read_dispensable_document
 
 log = logging.getLogger(__name__)
 
@@ -61,9 +60,8 @@ class DeviceIdentity:
         self._file = None if state is None else state / "home-assistant.json"
         self._stored = _ClaimsFile()
         if self._file is not None:
-            check_document(self._file, self._stored.schema)
-            with suppress(OSError, msgspec.DecodeError):
-                self._stored = msgspec.json.decode(self._file.read_bytes(), type=_ClaimsFile)
+            saved = read_dispensable_document(self._file, _ClaimsFile, self._stored.schema)
+            self._stored = saved or self._stored
         claim = self._stored.devices.get(self._base)
         self.id = self._base if claim is None else claim.id
         self._since = None if claim is None else claim.since

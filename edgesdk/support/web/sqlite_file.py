@@ -5,10 +5,11 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 from edgesdk.errors import PortalError
+from edgesdk.support.stores import stored_database_version
 
 
 class SqliteFile:
@@ -26,7 +27,7 @@ class SqliteFile:
         try:
             if not file.exists():
                 file.touch(mode=0o600)
-            version = _stored_version(file)
+            version = stored_database_version(file, 30)
             if not 0 <= version <= len(schema):
                 raise PortalError(
                     f"{file} has format version {version}, from a newer edgesdk; this one reads up "
@@ -70,13 +71,3 @@ class SqliteFile:
                 connection.execute("ROLLBACK")
                 raise
             connection.execute("COMMIT")
-
-
-def _stored_version(file: Path) -> int:
-    """Returns the format version without writing to *file*: an ordinary connection would set its
-    journal mode, and merge its write-ahead log on closing."""
-    # Without a log, "immutable" also keeps SQLite from creating one.
-    has_log = Path(f"{file.resolve()}-wal").exists()
-    uri = f"{file.absolute().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
-    with closing(sqlite3.connect(uri, uri=True, timeout=30)) as connection:
-        return int(connection.execute("PRAGMA user_version").fetchone()[0])
