@@ -33,7 +33,7 @@ from lightkube.resources.core_v1 import Pod
 from edgesdk.fleet.control.budget import Account
 from edgesdk.fleet.control.fleet import FleetController
 from edgesdk.fleet.control.manager import manage_fleet, release_machines
-from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.kubernetes.objects import FLEET_LABEL, KubernetesSettings, pod_shapes
 from edgesdk.fleet.providers.kubernetes.provider import KubernetesJobs
 from edgesdk.planner import Plan, Problem, solve

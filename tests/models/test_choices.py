@@ -19,7 +19,7 @@ from edgesdk.config import ApplicationConfig, CameraConfig, Config, HistoryConfi
 from edgesdk.errors import ModelError, ModelNotFound, UsageError
 from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.models import with_fleet_models
-from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.fleet.control.state import FleetState, ManagedStream
 from edgesdk.graph.ladders import in_classes_of
 from edgesdk.models import ModelRegistry
 from edgesdk.models import registry as registry_module
@@ -174,7 +174,7 @@ def test_a_fleet_keeps_one_model_per_requirement(tmp_path):
         assert [stream.models for stream in pinned] == [((PERSON, "yolox-tiny"),)] * 2
         assert messages == [f'the fleet uses yolox-tiny for "{PERSON}"']
         install(tmp_path, "yolox-s")
-    assignment = FleetAssigner(pinned, None, None, print).document([0, 1])
+    assignment = FleetAssigner(FleetState(pinned, None), None, print).document([0, 1])
     assert read_assignments(assignment).apps["both"].models == {PERSON: "yolox-tiny"}
 
 

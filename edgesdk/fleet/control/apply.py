@@ -23,9 +23,9 @@ from edgesdk.fleet.control.manager import (
     manage_fleet,
     release_machines,
 )
-from edgesdk.fleet.control.observer import ManagedStream
 from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.report import ManageDocument
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Provider, WatchedProvider
 from edgesdk.planner import Plan, Problem
 from edgesdk.support.files import write_atomically

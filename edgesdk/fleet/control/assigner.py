@@ -14,10 +14,9 @@ import msgspec
 from edgesdk.cluster.status import STATUS
 from edgesdk.errors import EdgeError
 from edgesdk.fleet.control.handovers import HandoverJournal
-from edgesdk.fleet.control.observer import ManagedMachine, ManagedStream
 from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.control.state import FleetState, ManagedMachine
 from edgesdk.fleet.providers.interface import Ask, Host
-from edgesdk.planner.autoscaler import RunningFleet
 from edgesdk.runtime.pipeline.operator_state import StateBundle
 
 Address = tuple[str, int]
@@ -35,33 +34,26 @@ Stream = tuple[str, str]
 
 
 class FleetAssigner:
-    """Applies the stream placement in *fleet*, which it does not modify.
+    """Sends each machine the streams that *state* places on it.
 
     programs: deploys programs to a machine. Without it, they must already be installed.
     results: whether machines store results until they are fetched.
     journal: holds the states that are between two machines. By default, in memory only.
-    left: migrating streams that are stateful or drained, with their source machine.
-    guests: streams whose machine is not ready, with their temporary machine.
-    drained: streams that come from a leaving machine. They move without an overlap even if they
-        are stateless, so that no frame is reported twice.
     """
 
     def __init__(
         self,
-        streams: Sequence[ManagedStream],
-        fleet: RunningFleet,
+        state: FleetState,
         ask: Ask,
         told: Callable[[str], None],
         programs: ProgramSender | None = None,
         results: bool = False,
         journal: HandoverJournal | None = None,
     ) -> None:
-        self._streams, self._fleet, self._ask, self._told = streams, fleet, ask, told
+        self._state, self._streams = state, state.streams
+        self._ask, self._told = ask, told
         self._programs, self._results = programs, results
         self._revision = 0
-        self.left: dict[int, str] = {}
-        self.guests: dict[int, str] = {}
-        self.drained: set[int] = set()
         self._journal = journal or HandoverJournal()
         self._rejections: dict[str, str] = {}  # the last one of each machine
 
@@ -85,12 +77,12 @@ class FleetAssigner:
                 self._journal.finish(name)
             else:
                 self._journal.record(name)
-                self.drained.add(slots[name])
+                self._state.park(slots[name])
 
     def park(self, host: Host, slots: Sequence[int]) -> None:
         """Stops the streams *slots* on *host*, and holds their state until they are assigned."""
         for slot in slots:
-            del self.left[slot]
+            self._state.park(slot)
         for some in _batches([self._named(s) for s in slots]) if host.live_address else ():
             assert host.address is not None
             self._hold(some, _take(self._ask, host.address, some, _DRAINED_S, self._told))
@@ -105,54 +97,64 @@ class FleetAssigner:
 
     def keeps_state(self, stream: int) -> bool:
         """Returns whether the state of *stream* is somewhere other than on its planned machine."""
-        return stream in self.left or stream in self.guests or self._held(stream) is not None
+        return (
+            stream in self._state.sources
+            or stream in self._state.temporary
+            or self._held(stream) is not None
+        )
 
     def _named(self, slot: int) -> Stream:
         return self._streams[slot].klass, self._streams[slot].camera
 
-    def assign(
-        self, machines: Mapping[str, ManagedMachine], hosts: Mapping[str, Host], now_s: float
-    ) -> None:
+    def assign(self, hosts: Mapping[str, Host], now_s: float) -> None:
         """Updates the machines whose streams changed, a stream's new machine before its old one.
 
         A rejected assignment is retried on the next call.
         """
-        by_slot = {machine.slot: (id_, machine) for id_, machine in machines.items()}
+        self._update_changed_machines(hosts, now_s)
+        machine_ids = self._state.ids_by_slot()
+        arrived = [
+            stream
+            for stream, machine_id in self._state.temporary.items()
+            if self._has_left(stream, machine_id, machine_ids)
+        ]
+        if arrived:
+            for stream in arrived:
+                self._state.end_temporary(stream)
+            self._update_changed_machines(hosts, now_s)
 
-        def runs_elsewhere(stream: int, but: str) -> bool:
-            """Returns whether *stream* has been assigned to its planned machine."""
-            id_, machine = by_slot.get(int(self._fleet.machine[stream]), (but, None))
-            return id_ != but and machine is not None and stream in (machine.told or ())
+    def _has_left(self, stream: int, source_id: str, machine_ids: Mapping[int, str]) -> bool:
+        """Returns whether the planned machine of *stream* has accepted it, and is not the
+        source."""
+        planned_id = machine_ids.get(self._state.slot_of(stream), source_id)
+        if planned_id == source_id:
+            return False
+        return stream in (self._state.machines[planned_id].assigned or ())
 
-        self._tell_changed(machines, hosts, now_s, runs_elsewhere)
-        if gone := [s for s, id_ in self.guests.items() if runs_elsewhere(s, id_)]:
-            for stream in gone:
-                del self.guests[stream]
-            self._tell_changed(machines, hosts, now_s, runs_elsewhere)
+    def _update_changed_machines(self, hosts: Mapping[str, Host], now_s: float) -> None:
+        machines, machine_ids = self._state.machines, self._state.ids_by_slot()
+        placed = self._state.arrays.streams_by_machine()
+        desired = {id_: set(placed.get(machine.slot, ())) for id_, machine in machines.items()}
+        for stream, machine_id in self._state.temporary.items():
+            if machine_id in desired:
+                desired[machine_id].add(stream)
 
-    def _tell_changed(
-        self,
-        machines: Mapping[str, ManagedMachine],
-        hosts: Mapping[str, Host],
-        now_s: float,
-        runs_elsewhere: Callable[[int, str], bool],
-    ) -> None:
-        placed, visiting = self._fleet.streams_by_machine(), dict[str, list[int]]()
-        for stream, id_ in self.guests.items():
-            visiting.setdefault(id_, []).append(stream)
-        changed = []
-        for id_, machine in machines.items():
-            host, streams = hosts.get(id_), placed.get(machine.slot, [])
-            if id_ in visiting:
-                streams = sorted({*streams, *visiting[id_]})
-            if tuple(streams) != machine.told and host and host.state == "ready" and host.address:
-                changed.append((set(streams) <= set(machine.told or ()), id_, host, set(streams)))
-        for _, id_, host, mine in sorted(changed, key=lambda item: item[:2]):
-            before = set(machines[id_].told or ())
-            if any(not runs_elsewhere(s, id_) for s in before - mine):
+        gaining, shrinking = [], []
+        for machine_id, streams in sorted(desired.items()):
+            host, assigned = hosts.get(machine_id), machines[machine_id].assigned
+            if host is None or host.state != "ready" or not host.address:
+                continue
+            if not streams.issubset(assigned or ()):
+                gaining.append(machine_id)
+            elif tuple(sorted(streams)) != assigned:
+                shrinking.append(machine_id)
+
+        for machine_id in gaining + shrinking:
+            streams, previous = desired[machine_id], set(machines[machine_id].assigned or ())
+            if not all(self._has_left(s, machine_id, machine_ids) for s in previous - streams):
                 continue  # the new machine has not accepted it yet, so it keeps running here
-            if self._tell(host, sorted(mine), mine - before, machines, hosts):
-                machines[id_].told, machines[id_].told_s = tuple(sorted(mine)), now_s
+            if self._assign_machine(hosts[machine_id], sorted(streams), streams - previous, hosts):
+                self._state.record_assignment(machine_id, streams, now_s)
 
     def document(self, slots: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
         """Makes the assignment for a machine that has the streams *slots*: see
@@ -177,11 +179,11 @@ class FleetAssigner:
         """Groups the streams that are *new* on *host* by the machine that has their state."""
         sources: dict[str, set[int]] = {}
         for stream in sorted(new):
-            id_ = self.left.get(stream)
-            if self.guests.get(stream, host.id) != host.id and (
-                stream in self.drained or not self._streams[stream].stateless
+            id_ = self._state.sources.get(stream)
+            if self._state.temporary.get(stream, host.id) != host.id and (
+                stream in self._state.drained or not self._streams[stream].stateless
             ):
-                id_ = self.guests[stream]
+                id_ = self._state.temporary[stream]
             if id_ is None or id_ == host.id:
                 continue
             if id_ in hosts and hosts[id_].live_address:
@@ -191,25 +193,24 @@ class FleetAssigner:
                 self._told(f"{name}: starting without its previous state: {id_} is gone")
         return sources
 
-    def _tell(
+    def _assign_machine(
         self,
         host: Host,
         mine: Sequence[int],
         new: set[int],
-        machines: Mapping[str, ManagedMachine],
         hosts: Mapping[str, Host],
     ) -> bool:
         """Assigns the streams *mine* to *host*, with the state of those that are *new* there."""
         assert host.address is not None  # it is ready
         sources = self._sources(host, new, hosts)
         arriving = set().union(*sources.values(), (s for s in new if self._held(s)))
-        joining = self._joining(host, machines[host.id], arriving, sources)
+        joining = self._joining(host, self._state.machines[host.id], arriving, sources)
         awaited = {self._streams[s].camera for s in arriving - joining}
         is_repeated = any(self._target(s) == host.id for s in arriving)
-        is_drained = not self.drained.isdisjoint(arriving - joining)
+        is_drained = not self._state.drained.isdisjoint(arriving - joining)
         for stream in arriving:
             self._journal.record(self._streams[stream].name, host.id)
-        self._transfer(host, joining, sources, machines, hosts, ahead=True)
+        self._transfer(host, joining, sources, hosts, ahead=True)
         document = self.document(mine, sorted(awaited))
         if not self._send(host, document | ({"awaits_s": _RESTART_S} if is_drained else {})):
             self._resume(joining, sources, hosts)
@@ -220,14 +221,12 @@ class FleetAssigner:
             time.monotonic() < end and awaited and not awaited <= streaming(self._ask, host.address)
         ):
             time.sleep(_LOOK_S)
-        is_whole = self._transfer(host, arriving - joining, sources, machines, hosts)
+        is_whole = self._transfer(host, arriving - joining, sources, hosts)
         if not is_whole and is_drained and not is_repeated:
             return False  # the state is held, for this machine or for its replacement
         for stream in mine:
-            self.left.pop(stream, None)
+            self._state.finish_migration(stream, host.id)
             self._journal.finish(self._streams[stream].name)
-            if self.guests.get(stream) != host.id:
-                self.drained.discard(stream)
         return True
 
     def _joining(
@@ -240,8 +239,8 @@ class FleetAssigner:
         """
         assert host.address is not None
         cameras = {s: self._streams[s].camera for s in slots}
-        busy = {self._streams[s].camera for s in machine.told or ()}
-        if slots and machine.told is None:
+        busy = {self._streams[s].camera for s in machine.assigned or ()}
+        if slots and machine.assigned is None:
             waiting = {cameras[s] for s in slots if self._target(s) == host.id}
             busy = _cameras(self._ask, host.address).keys() - waiting
         origins = (*sources.values(), slots.difference(*sources.values()))
@@ -274,7 +273,6 @@ class FleetAssigner:
         host: Host,
         slots: set[int],
         sources: Mapping[str, set[int]],
-        machines: Mapping[str, ManagedMachine],
         hosts: Mapping[str, Host],
         *,
         ahead: bool = False,
@@ -282,11 +280,12 @@ class FleetAssigner:
         """Gives *host* the states of *slots*, from their *sources* or else from the journal;
         returns whether it received them all. *ahead* is as in :func:`hand_over`."""
         assert host.address is not None
+        machines = self._state.machines
         is_whole = True
         for id_, moved in sources.items():
             source = hosts[id_]
             assert source.address is not None
-            staying = set(machines[id_].told or ()) - moved if id_ in machines else set()
+            staying = set(machines[id_].assigned or ()) - moved if id_ in machines else set()
             is_whole &= hand_over(
                 self._ask,
                 source.address,

@@ -10,6 +10,7 @@ import msgspec
 from edgesdk.cluster.enrolment.lease import LeaseReply
 from edgesdk.errors import EdgeError
 from edgesdk.fleet.control.assigner import FleetAssigner
+from edgesdk.fleet.control.state import FleetState
 from edgesdk.fleet.providers.interface import Ask, Host
 
 _MARGIN_S = 15.0  # for taking the state and fetching the last results
@@ -24,29 +25,27 @@ class FleetDrainer:
     A machine also gets time to empty the outboxes of its applications' own sinks. Not thread-safe.
     """
 
-    def __init__(self, assigner: FleetAssigner, ask: Ask, told: Callable[[str], None]) -> None:
-        self._assigner, self._ask, self._told = assigner, ask, told
+    def __init__(
+        self, state: FleetState, assigner: FleetAssigner, ask: Ask, told: Callable[[str], None]
+    ) -> None:
+        self._state, self._assigner, self._ask, self._told = state, assigner, ask, told
         self.machines: dict[str, list[int]] = {}
         """The leaving machines, with the streams that still run there."""
         self._emptied_s: dict[str, float] = {}
 
     def begin(self, host: Host, streams: Iterable[int]) -> None:
         """Starts to drain *host*, which runs *streams*."""
-        assigner = self._assigner
-        self.machines[host.id] = here = list(streams)
-        self._told(f"{host.id} is leaving ({host.reason}); {len(here)} streams move")
-        for stream in here:
-            assigner.left[stream] = host.id
-            assigner.drained.add(stream)
-            if assigner.guests.get(stream) == host.id:
-                del assigner.guests[stream]
+        self.machines[host.id] = running = list(streams)
+        self._told(f"{host.id} is leaving ({host.reason}); {len(running)} streams move")
+        for stream in running:
+            self._state.begin_drain(stream, host.id)
 
     def advance(self, hosts: Mapping[str, Host], now_s: float) -> tuple[set[str], set[int]]:
         """Returns the machines that can be terminated, and their streams that run nowhere now."""
         ended: set[str] = set()
         waiting: set[int] = set()
         for id_, streams in self.machines.items():
-            streams[:] = [stream for stream in streams if self._assigner.left.get(stream) == id_]
+            streams[:] = [stream for stream in streams if self._state.sources.get(stream) == id_]
             host = hosts.get(id_)
             if host is None or host.live_address is None:
                 if streams:

@@ -13,10 +13,11 @@ from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.budget import Budget
 from edgesdk.fleet.control.drainer import FleetDrainer
 from edgesdk.fleet.control.handovers import HandoverJournal
-from edgesdk.fleet.control.observer import FleetObserver, Loss, ManagedMachine, ManagedStream
+from edgesdk.fleet.control.observer import FleetObserver, Loss
 from edgesdk.fleet.control.placement import failover_targets, planned_places
 from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.report import ManageDocument, RateDocument
+from edgesdk.fleet.control.state import FleetState, ManagedMachine, ManagedStream
 from edgesdk.fleet.providers.interface import Ask, Host, Provider
 from edgesdk.planner.autoscaler import (
     NOWHERE,
@@ -33,9 +34,9 @@ from edgesdk.planner.replanner import partners
 __all__ = ["FleetController", "ManageDocument", "RateDocument", "failover_targets"]
 
 _FREE_SLOTS = 256  # the most machines that the autoscaler may add in one step
-_SAY_S = 60.0
-_REFUSED = 0.4  # fraction of the timeout: a refused connection shows that no agent is running
-_BOOTS = 5  # give up on a machine after this multiple of the boot time
+_REPEAT_S = 60.0  # a recurring problem is reported at most this often
+_REFUSED_SHARE = 0.4  # of the timeout: a refused connection shows that no agent is running
+_BOOT_TIME_FACTOR = 5  # give up on a machine after this multiple of the boot time
 
 
 @dataclass(eq=False)
@@ -58,7 +59,7 @@ class FleetController:
     ask: Ask
     budget: Budget = field(default_factory=Budget)
     settings: AutoscalerSettings = field(default_factory=AutoscalerSettings)
-    told: Callable[[str], None] = lambda words: None
+    told: Callable[[str], None] = lambda message: None
     warm_s: float = 15.0
     silent_s: float = 15.0
     programs: ProgramSender | None = None
@@ -66,54 +67,44 @@ class FleetController:
     journal: HandoverJournal | None = None
 
     def __post_init__(self) -> None:
-        problem, streams = self.problem, self.streams
-        scale = np.array([r.scale for r in problem.resources], float)
-        self.kinds = {
-            m.name: RentableMachine(
-                m.name, tuple(np.array(m.capacity) / scale), m.microusd / 1e6, limit=m.limit
-            )
-            for m in problem.machines
-        }
+        self.kinds = _machine_types(self.problem)
         self.autoscaler = Autoscaler(tuple(self.kinds.values()), self.settings)
-        classes = {name: i for i, name in enumerate(dict.fromkeys(s.klass for s in streams))}
-        self.fleet = fleet = RunningFleet(
-            resources=len(problem.resources),
-            streams=len(streams),
-            machines=_FREE_SLOTS,
-            groups=max(len(classes), 1),
-        )
-        fleet.group[:] = [classes[s.klass] for s in streams]
-        fleet.fps[:] = [s.fps for s in streams]
-        fleet.pixels[:] = [s.pixels for s in streams]
-        fleet.stateless[:] = [s.stateless for s in streams]
-        fleet.active[:] = True
-        self.machines: dict[str, ManagedMachine] = {}
+        self.state = FleetState(self.streams, _initial_arrays(self.problem, self.streams))
         self.migrations = 0
         self.losses: list[Loss] = []
         self.trouble = ""
         """Why the most recent machine was lost or could not be started."""
-        self.observer = FleetObserver(problem, streams, fleet, self.ask, self.told, self.warm_s)
+        self.observer = FleetObserver(self.problem, self.state, self.ask, self.told, self.warm_s)
         self.assigner = FleetAssigner(
-            streams, fleet, self.ask, self.told, self.programs, self.results, self.journal
+            self.state, self.ask, self.told, self.programs, self.results, self.journal
         )
-        self.drainer = FleetDrainer(self.assigner, self.ask, self.told)
-        self._leaving: set[str] = set()  # emptied to save money
-        self._lost: dict[str, set[int]] = {}
-        self._uncovered: set[int] = set()  # lost streams that run nowhere yet
-        self._hard = np.array([r.name != "cpu" for r in problem.resources])
-        self._silent: set[str] = set()  # lost, but still listed
-        self._asked: set[str] = set()  # the subset to query at the next check
-        self._unreturned: set[str] = set()
-        self._said: dict[str, float] = {}
+        self.drainer = FleetDrainer(self.state, self.assigner, self.ask, self.told)
+        self._is_hard_limit = np.array([r.name != "cpu" for r in self.problem.resources])
+        # Machines, by id.
+        self._scaling_down: set[str] = set()  # being emptied to save money
+        self._to_terminate: set[str] = set()
+        self._unresponsive: set[str] = set()  # lost, but still listed by the provider
+        self._unresponsive_before: set[str] = set()  # at the previous step
+        self._new_losses: dict[str, set[int]] = {}  # with their streams; not reported yet
+        self._stranded_streams: set[int] = set()  # of lost machines, and running nowhere yet
+        self._reported_s: dict[str, float] = {}  # by message
+
+    @property
+    def fleet(self) -> RunningFleet:
+        return self.state.arrays
+
+    @property
+    def machines(self) -> Mapping[str, ManagedMachine]:
+        return self.state.machines
 
     @property
     def rates(self) -> dict[int, AnalysisRate]:
         """Returns each stream's latest fraction of its target rate, by slot; 0 if unplaced."""
-        nowhere = np.flatnonzero(self.fleet.machine == NOWHERE).tolist()
-        lacking = {
-            s: AnalysisRate(0.0, "machine") for s in nowhere if s not in self.assigner.guests
-        }
-        return {**self.observer.rates, **lacking}
+        rates = dict(self.observer.rates)
+        for stream in np.flatnonzero(self.fleet.machine == NOWHERE).tolist():
+            if stream not in self.state.temporary:
+                rates[stream] = AnalysisRate(0.0, "machine")
+        return rates
 
     @property
     def troubled(self) -> bool:
@@ -123,23 +114,26 @@ class FleetController:
     @property
     def works(self) -> bool:
         """Returns whether any stream has been assigned to a machine, or the plan has none."""
-        return not self.streams or any(machine.told for machine in self.machines.values())
+        return not self.streams or any(machine.assigned for machine in self.machines.values())
 
     @property
     def settled(self) -> bool:
         """Returns whether every stream has been assigned to a machine."""
         if not self.streams:
-            return all(machine.told == () for machine in self.machines.values())
+            return all(machine.assigned == () for machine in self.machines.values())
+        if (self.fleet.machine == NOWHERE).any():
+            return False
         placed = self.fleet.streams_by_machine()
-        return not (self.fleet.machine == NOWHERE).any() and all(
-            set(m.told or ()).issuperset(placed.get(m.slot, ())) for m in self.machines.values()
-        )
+        for machine in self.machines.values():
+            if not set(placed.get(machine.slot, ())).issubset(machine.assigned or ()):
+                return False
+        return True
 
     def where(self) -> dict[str, str]:
         """Returns the machine of each camera; cameras without one are absent."""
-        names = self._names()
+        machine_ids = self.state.ids_by_slot()
         placed = zip(self.streams, self.fleet.machine.tolist(), strict=True)
-        return {stream.name: names[slot] for stream, slot in placed if slot in names}
+        return {stream.name: machine_ids[slot] for stream, slot in placed if slot in machine_ids}
 
     def carry_out(self, plan: Plan, now_s: float, *, resume: bool = False) -> None:
         """Starts or adopts the machines that *plan* needs, and assigns their streams.
@@ -150,57 +144,25 @@ class FleetController:
         hosts = {id_: host for id_, host in self.provider.hosts().items() if host.state != "gone"}
         running = self.observer.running(list(hosts.values()))
         self.assigner.recover(hosts, running)
-        leaving = [host for host in hosts.values() if host.state == "leaving"]
-        drained = {host.id: running.pop(host.id) for host in leaving}
-        usable = {id_: hosts[id_].kind for id_ in running if hosts[id_].kind in self.kinds}
+        leaving = {host: running.pop(host.id) for host in hosts.values() if host.state == "leaving"}
+        usable_types = {id_: hosts[id_].kind for id_ in running if hosts[id_].kind in self.kinds}
         self.fleet.started_s[:] = now_s
         with self.budget.batched():
             if resume and any(running.values()):
-                places = {stream: id_ for id_ in usable for stream in running[id_]}
+                placement = {stream: id_ for id_ in usable_types for stream in running[id_]}
             else:
-                places = self._follow(plan, usable, running, now_s)
-            for id_ in [id_ for id_ in usable if id_ not in self.machines]:
-                # Also adopt instances that an earlier manager launched, to use or terminate them.
-                self._adopt(id_, usable[id_], now_s)
-        for stream, id_ in places.items():
-            self.fleet.machine[stream] = self.machines[id_].slot
-        self._move_what_runs(running, now_s)
-        taken_over = {stream for here in running.values() for stream in here}
-        for host in leaving:
-            self.drainer.begin(host, [s for s in drained[host.id] if s not in taken_over])
+                placement = self._provide_machines(plan, usable_types, running, now_s)
+            # Also adopt instances that an earlier manager launched, to use or terminate them.
+            for machine_id, machine_type in usable_types.items():
+                if machine_id not in self.machines:
+                    self._adopt(machine_id, machine_type, now_s)
+        for stream, machine_id in placement.items():
+            self.state.place(stream, self.machines[machine_id].slot)
+        self._migrate_misplaced_streams(running, now_s)
+        taken_over = set().union(*running.values())
+        for host, streams in leaving.items():
+            self.drainer.begin(host, [stream for stream in streams if stream not in taken_over])
         self.fleet.observe(now_s, self.observer.planned)
-
-    def _follow(
-        self, plan: Plan, kinds: Mapping[str, str], running: Mapping[str, list[int]], now_s: float
-    ) -> dict[int, str]:
-        """Matches the machines of *plan* with those that exist, starts the rest, and returns each
-        stream's machine."""
-        classes = [stream.klass for stream in self.streams]
-        there = [Machine(i, kinds[i], Counter(classes[s] for s in running[i])) for i in kinds]
-        known = partners(there, plan.machines)
-        wanted: dict[str, Counter[str]] = {}
-        for machine in plan.machines:
-            id_ = known.get(machine.id) or self._start(machine.type, now_s)
-            if id_ is not None:
-                self._adopt(id_, machine.type, now_s)
-                wanted[id_] = Counter(machine.streams)
-        return planned_places(classes, wanted, running)
-
-    def _move_what_runs(self, running: Mapping[str, Sequence[int]], now_s: float) -> None:
-        """Migrates streams that run elsewhere than planned: each keeps running until its new
-        machine has taken it over with its state."""
-        names = self._names()
-        for id_, here in running.items():
-            places = {stream: names.get(int(self.fleet.machine[stream]), id_) for stream in here}
-            leaving = {stream: place for stream, place in places.items() if place != id_}
-            if id_ not in self.machines or not leaving:
-                continue
-            self.machines[id_].told, self.machines[id_].told_s = tuple(sorted(here)), now_s
-            for stream, place in leaving.items():
-                self.migrations += 1
-                if not self.streams[stream].stateless:
-                    self.assigner.left.setdefault(stream, id_)
-                self.told(f"{self.streams[stream].name}: {id_} -> {place}")
 
     def step(self, now_s: float, *, fresh_s: float = 0.0) -> Decisions:
         """Checks every machine and applies the autoscaler's decisions.
@@ -211,228 +173,318 @@ class FleetController:
         try:
             hosts = self.provider.hosts()
         except ProviderError as error:
-            self._complain(f"cannot list the machines: {error}", now_s)
-            self._stop_for_money(now_s)
+            self._report_problem(f"cannot list the machines: {error}", now_s)
+            self._enforce_budget(now_s)
             return Decisions()
+
         # Keep querying lost machines while they are listed.
-        self._silent &= {id_ for id_, host in hosts.items() if host.state == "ready"}
-        guests = set(self.assigner.guests.values())
-        silent = self.observer.look(
-            self.machines, hosts, now_s, also=self._silent, guests=guests, fresh_s=fresh_s
-        )
-        self._note_losses(hosts, now_s)
-        self._replace_leaving(hosts, now_s)
+        self._unresponsive &= {id_ for id_, host in hosts.items() if host.state == "ready"}
+        silent = self.observer.poll(hosts, now_s, also=self._unresponsive, fresh_s=fresh_s)
+        self._remove_lost_machines(hosts, now_s)
+        self._replace_leaving_machines(hosts, now_s)
         if not self.provider.owns:
-            self._welcome(hosts, silent, now_s)
+            self._adopt_available_machines(hosts, silent, now_s)
+
         self.fleet.observe(now_s, self.observer.measured)
         self.fleet.reserve(_FREE_SLOTS)
         decisions = self.autoscaler.step(now_s, self.fleet)
         with self.budget.batched():
-            self._do(decisions, now_s)
-        self._cover(hosts)
-        self._say_what_covers(decisions)
-        self._stop_for_money(now_s)
-        self.assigner.assign(self.machines, hosts, now_s)
-        ended, waiting = self.drainer.advance(hosts, now_s)
-        self._unreturned |= ended
-        self._uncovered |= waiting
-        self._release(now_s)
-        self._return(now_s)
+            self._apply_decisions(decisions, now_s)
+        self._place_stranded_streams(hosts)
+        self._report_losses(decisions)
+        self._enforce_budget(now_s)
+
+        self.assigner.assign(hosts, now_s)
+        drained_machines, parked_streams = self.drainer.advance(hosts, now_s)
+        self._to_terminate |= drained_machines
+        self._stranded_streams |= parked_streams
+        self._release_emptied_machines(now_s)
+        self._terminate_pending(now_s)
         return decisions
 
-    def _names(self) -> dict[int, str]:
-        """Returns the machines' ids by slot."""
-        return {machine.slot: id_ for id_, machine in self.machines.items()}
+    def _provide_machines(
+        self,
+        plan: Plan,
+        existing_types: Mapping[str, str],
+        running: Mapping[str, list[int]],
+        now_s: float,
+    ) -> dict[int, str]:
+        """Matches the machines of *plan* with those that exist, launches the rest, and returns each
+        stream's machine."""
+        classes = [stream.klass for stream in self.streams]
+        existing = []
+        for machine_id, machine_type in existing_types.items():
+            class_counts = Counter(classes[stream] for stream in running[machine_id])
+            existing.append(Machine(machine_id, machine_type, class_counts))
+        matches = partners(existing, plan.machines)
+        planned_counts: dict[str, Counter[str]] = {}
+        for machine in plan.machines:
+            actual_id = matches.get(machine.id) or self._launch(machine.type, now_s)
+            if actual_id is not None:
+                self._adopt(actual_id, machine.type, now_s)
+                planned_counts[actual_id] = Counter(machine.streams)
+        return planned_places(classes, planned_counts, running)
 
-    def _complain(self, words: str, now_s: float) -> None:
+    def _migrate_misplaced_streams(
+        self, running: Mapping[str, Sequence[int]], now_s: float
+    ) -> None:
+        """Migrates streams that run elsewhere than planned: each keeps running until its new
+        machine has taken it over with its state."""
+        machine_ids = self.state.ids_by_slot()
+        for source_id, streams in running.items():
+            if source_id not in self.machines:
+                continue
+            targets = {}
+            for stream in streams:
+                target_id = machine_ids.get(self.state.slot_of(stream), source_id)
+                if target_id != source_id:
+                    targets[stream] = target_id
+            if targets:
+                self.state.record_assignment(source_id, streams, now_s)
+            for stream, target_id in targets.items():
+                self.migrations += 1
+                self.state.begin_migration(stream, source_id)
+                self.told(f"{self.streams[stream].name}: {source_id} -> {target_id}")
+
+    def _report_problem(self, message: str, now_s: float) -> None:
         """Reports a recurring problem at most once per minute."""
-        if now_s - self._said.get(words, -np.inf) >= _SAY_S:
-            self._said = {w: s for w, s in self._said.items() if now_s - s < _SAY_S}
-            self._said[words] = now_s
-            self.told(words)
+        if now_s - self._reported_s.get(message, -np.inf) < _REPEAT_S:
+            return
+        self._reported_s = {
+            text: time_s for text, time_s in self._reported_s.items() if now_s - time_s < _REPEAT_S
+        }
+        self._reported_s[message] = now_s
+        self.told(message)
 
-    def _start(self, kind: str, now_s: float) -> str | None:
-        price = self.kinds[kind].price
+    def _launch(self, machine_type: str, now_s: float) -> str | None:
+        """Returns the new machine's id, or None after reporting why there is none."""
+        price = self.kinds[machine_type].price
         if price and not self.budget.may_rent(price, now_s):
-            words = (
-                f"cannot start a machine of type {kind}: the budget of ${self.budget.usd:g} is "
-                "used up"
+            message = (
+                f"cannot start a machine of type {machine_type}: the budget of "
+                f"${self.budget.usd:g} is used up"
             )
-            self.trouble = self.trouble or words
-            self._complain(words, now_s)
+            self.trouble = self.trouble or message
+            self._report_problem(message, now_s)
             return None
         try:
-            found = self.provider.start(kind)
+            machine_id = self.provider.start(machine_type)
         except EdgeError as error:
             self.trouble = str(error)
-            self._complain(str(error), now_s)
+            self._report_problem(str(error), now_s)
             return None
-        self.told(f"started {found} ({kind})")
-        return found
+        self.told(f"started {machine_id} ({machine_type})")
+        return machine_id
 
-    def _adopt(self, id_: str, kind: str, now_s: float) -> int:
-        """Manages machine *id_* from now on, and pays for it; returns its slot."""
-        fleet, price = self.fleet, self.kinds[kind].price
-        fleet.reserve(1)
-        slot = int(np.argmin(fleet.there))
-        fleet.there[slot] = True
-        fleet.kind[slot] = list(self.kinds).index(kind)
-        fleet.capacity[slot], fleet.price[slot] = self.kinds[kind].capacity, price
-        fleet.began_s[slot] = now_s
-        self.machines[id_] = ManagedMachine(slot, began_s=now_s, heard_s=now_s)
-        if price and not self.budget.knows(id_):
-            self.budget.rented(id_, price, now_s)
+    def _adopt(self, machine_id: str, type_name: str, now_s: float) -> int:
+        """Manages a machine from now on, and pays for it; returns its slot."""
+        machine_type, type_index = self.kinds[type_name], list(self.kinds).index(type_name)
+        slot = self.state.add_machine(machine_id, type_index, machine_type, now_s)
+        if machine_type.price and not self.budget.knows(machine_id):
+            self.budget.rented(machine_id, machine_type.price, now_s)
         return slot
 
-    def _drop(self, id_: str) -> None:
-        fleet, slot = self.fleet, self.machines.pop(id_).slot
-        fleet.machine[fleet.machine == slot] = NOWHERE
-        fleet.there[slot] = False
-        fleet.capacity[slot] = fleet.price[slot] = 0
-
-    def _replace_leaving(self, hosts: Mapping[str, Host], now_s: float) -> None:
+    def _replace_leaving_machines(self, hosts: Mapping[str, Host], now_s: float) -> None:
         """Moves the streams of each leaving machine to a new one of its type, if one can start."""
-        for host in [hosts[i] for i in self.machines if i in hosts and hosts[i].state == "leaving"]:
-            machine = self.machines[host.id]
-            mine = np.flatnonzero(self.fleet.machine == machine.slot)
-            self.drainer.begin(host, machine.told or ())
-            self._drop(host.id)
-            if len(mine) and (started := self._start(host.kind, now_s)) is not None:
-                slot = self._adopt(started, host.kind, now_s)
-                self.fleet.machine[mine] = slot
-            self.migrations += len(mine)
+        for machine_id, machine in list(self.machines.items()):
+            host = hosts.get(machine_id)
+            if host is None or host.state != "leaving":
+                continue
+            streams = self.state.streams_placed_on(machine_id)
+            self.drainer.begin(host, machine.assigned or ())
+            self.state.remove_machine(machine_id)
+            self.migrations += len(streams)
+            replacement_id = self._launch(host.kind, now_s) if streams else None
+            if replacement_id is not None:
+                slot = self._adopt(replacement_id, host.kind, now_s)
+                for stream in streams:
+                    self.state.place(stream, slot)
 
-    def _note_losses(self, hosts: Mapping[str, Host], now_s: float) -> None:
-        for id_, machine in list(self.machines.items()):
-            host = hosts.get(id_)
+    def _remove_lost_machines(self, hosts: Mapping[str, Host], now_s: float) -> None:
+        for machine_id, machine in list(self.machines.items()):
+            host = hosts.get(machine_id)
             if host is not None and host.state == "booting" and host.reason:
                 self.trouble = f"a machine of type {host.kind} is waiting: {host.reason}"
-                self._complain(self.trouble, now_s)
-            why = self._loss(machine, host, now_s)
-            if why is None:
+                self._report_problem(self.trouble, now_s)
+            reason = self._loss_reason(machine, host, now_s)
+            if reason is None:
                 continue
-            mine = set(np.flatnonzero(self.fleet.machine == machine.slot).tolist())
-            self.trouble = f"{id_}: {why}"
-            self.told(f"lost {self.trouble}; {len(mine)} streams move")
-            ran = sorted(mine.intersection(machine.told or ()))
-            stateful = [s for s in ran if not self.streams[s].stateless]
-            if keep := [self.streams[s].name for s in stateful if not self.assigner.keeps_state(s)]:
-                self.told(f"{', '.join(keep)}: their state was on {id_} and is lost")
-            self._lost[id_] = mine
-            self._uncovered |= mine
-            self._drop(id_)
-            if host is None or host.state == "gone":
-                self.budget.returned(id_, now_s)
-            else:  # a replacement is started, or it may recover
-                (self._unreturned if self.provider.owns else self._silent).add(id_)
 
-    def _loss(self, machine: ManagedMachine, host: Host | None, now_s: float) -> str | None:
+            streams = set(self.state.streams_placed_on(machine_id))
+            self.trouble = f"{machine_id}: {reason}"
+            self.told(f"lost {self.trouble}; {len(streams)} streams move")
+            self._report_lost_state(machine_id, streams.intersection(machine.assigned or ()))
+            self._new_losses[machine_id] = streams
+            self._stranded_streams |= streams
+            self.state.remove_machine(machine_id)
+            if host is None or host.state == "gone":
+                self.budget.returned(machine_id, now_s)
+            elif self.provider.owns:
+                self._to_terminate.add(machine_id)
+            else:
+                self._unresponsive.add(machine_id)  # it may recover
+
+    def _report_lost_state(self, machine_id: str, running: set[int]) -> None:
+        names = []
+        for stream in sorted(running):
+            if not self.streams[stream].stateless and not self.assigner.keeps_state(stream):
+                names.append(self.streams[stream].name)
+        if names:
+            self.told(f"{', '.join(names)}: their state was on {machine_id} and is lost")
+
+    def _loss_reason(self, machine: ManagedMachine, host: Host | None, now_s: float) -> str | None:
         """Returns why *machine* counts as lost; None if it does not."""
         if host is None:
             return "the machine no longer exists"
         if host.state == "gone":
             return host.reason
         if host.state == "booting":
-            waited = now_s - machine.began_s
-            late = waited > (host.boot_limit_s or _BOOTS * self.settings.boot_s)
-            return f"its agent did not start within {waited:.0f} s" if late else None
-        silent = now_s - machine.heard_s
-        limit = self.silent_s * (_REFUSED if machine.refuses else 1.0)
-        return (
-            (f"no response for {silent:.0f} s")
-            if machine.unanswered > 1 and silent >= limit
-            else None
-        )
+            waited_s = now_s - machine.began_s
+            if waited_s > (host.boot_limit_s or _BOOT_TIME_FACTOR * self.settings.boot_s):
+                return f"its agent did not start within {waited_s:.0f} s"
+            return None
+        silent_s = now_s - machine.heard_s
+        limit_s = self.silent_s * (_REFUSED_SHARE if machine.refuses else 1.0)
+        if machine.unanswered > 1 and silent_s >= limit_s:
+            return f"no response for {silent_s:.0f} s"
+        return None
 
-    def _welcome(self, hosts: Mapping[str, Host], silent: set[str], now_s: float) -> None:
-        """Assigns streams to new machines, and to lost ones that have responded twice."""
-        for id_ in sorted((self._silent - silent) & self._asked):
-            self._silent.discard(id_)
-            self.told(f"{id_} is responding again")
-        self._asked = set(self._silent)
-        for id_, host in hosts.items():
-            new = id_ not in self.machines and id_ not in self._silent
-            if new and host.state == "ready" and host.kind in self.kinds:
-                self._adopt(id_, host.kind, now_s)
+    def _adopt_available_machines(
+        self, hosts: Mapping[str, Host], silent: set[str], now_s: float
+    ) -> None:
+        """Adopts new machines, and lost ones that have responded again."""
+        for machine_id in sorted((self._unresponsive - silent) & self._unresponsive_before):
+            self._unresponsive.discard(machine_id)
+            self.told(f"{machine_id} is responding again")
+        self._unresponsive_before = set(self._unresponsive)
+        for machine_id, host in hosts.items():
+            is_new = machine_id not in self.machines and machine_id not in self._unresponsive
+            if is_new and host.state == "ready" and host.kind in self.kinds:
+                self._adopt(machine_id, host.kind, now_s)
 
-    def _do(self, decisions: Decisions, now_s: float) -> None:
-        slots: dict[int, int] = {}
+    def _apply_decisions(self, decisions: Decisions, now_s: float) -> None:
+        # The autoscaler names a new machine by a free slot, which may not be the one that it gets.
+        actual_slots: dict[int, int] = {}
         for boot in decisions.boots:
-            kind = list(self.kinds)[boot.kind]
-            started = self._start(kind, now_s)
-            slots[boot.machine] = NOWHERE if started is None else self._adopt(started, kind, now_s)
-        names = self._names()
+            machine_type = list(self.kinds)[boot.kind]
+            machine_id = self._launch(machine_type, now_s)
+            if machine_id is None:
+                actual_slots[boot.machine] = NOWHERE
+            else:
+                actual_slots[boot.machine] = self._adopt(machine_id, machine_type, now_s)
+
+        machine_ids = self.state.ids_by_slot()
         for move in decisions.moves:
-            target = slots.get(move.machine, move.machine)
+            target = actual_slots.get(move.machine, move.machine)
             if target == NOWHERE:
                 continue
-            stream = self.streams[move.stream]
-            before = int(self.fleet.machine[move.stream])
-            self.fleet.machine[move.stream] = target
-            if before != NOWHERE:
+            source = self.state.slot_of(move.stream)
+            if source == NOWHERE:
+                self.state.place(move.stream, target)
+            else:
                 self.migrations += 1
-                self.fleet.moved_s[move.stream] = now_s
-                if not stream.stateless and before in names:
-                    self.assigner.left.setdefault(move.stream, names[before])
+                self.state.place(move.stream, target, moved_s=now_s)
+                if source in machine_ids:
+                    self.state.begin_migration(move.stream, machine_ids[source])
+            route = f"{machine_ids.get(source, 'nowhere')} -> {machine_ids.get(target, 'nowhere')}"
             degraded = ", degraded" if move.stream in decisions.degraded else ""
-            way = f"{names.get(before, 'nowhere')} -> {names.get(target, 'nowhere')}"
-            self.told(f"{stream.name}: {way}{degraded}")
+            self.told(f"{self.streams[move.stream].name}: {route}{degraded}")
+
         if self.provider.spends:
-            self._leaving.update(names[slot] for slot in decisions.releases if slot in names)
+            for slot in decisions.releases:
+                if slot in machine_ids:
+                    self._scaling_down.add(machine_ids[slot])
 
-    def _cover(self, hosts: Mapping[str, Host]) -> None:
+    def _place_stranded_streams(self, hosts: Mapping[str, Host]) -> None:
         """Runs the streams of lost machines on others until their replacements are ready."""
-        names, guests = self._names(), self.assigner.guests
-        ready = {s for s, id_ in names.items() if id_ in hosts and hosts[id_].state == "ready"}
-        for stream in [stream for stream, id_ in guests.items() if id_ not in self.machines]:
-            del guests[stream]
-            self._uncovered.add(stream)
-        self._uncovered -= guests.keys()
-        waiting = {s for s in self._uncovered if int(self.fleet.machine[s]) not in ready}
-        targets = failover_targets(self.fleet, waiting, sorted(ready), self._hard)
+        machine_ids = self.state.ids_by_slot()
+        ready_slots = set()
+        for slot, machine_id in machine_ids.items():
+            if machine_id in hosts and hosts[machine_id].state == "ready":
+                ready_slots.add(slot)
+        for stream, machine_id in list(self.state.temporary.items()):
+            if machine_id not in self.machines:
+                self.state.end_temporary(stream)
+                self._stranded_streams.add(stream)
+
+        waiting = set()
+        for stream in self._stranded_streams - self.state.temporary.keys():
+            if self.state.slot_of(stream) not in ready_slots:
+                waiting.add(stream)
+        targets = failover_targets(self.fleet, waiting, sorted(ready_slots), self._is_hard_limit)
         for stream, slot in targets.items():
-            guests[stream] = names[slot]
-            self.told(f"{self.streams[stream].name}: runs on {names[slot]} until then")
-        self._uncovered = waiting - guests.keys()
+            self.state.begin_temporary(stream, machine_ids[slot])
+            self.told(f"{self.streams[stream].name}: runs on {machine_ids[slot]} until then")
+        self._stranded_streams = waiting - targets.keys()
 
-    def _say_what_covers(self, decisions: Decisions) -> None:
+    def _report_losses(self, decisions: Decisions) -> None:
         """Reports where the streams of lost machines were placed."""
-        for id_, streams in self._lost.items():
-            degraded = streams & (set(decisions.degraded) | self.assigner.guests.keys())
-            waiting = (streams & self._uncovered) - degraded
-            headroom = len(streams) - len(degraded) - len(waiting)
-            self.losses.append(Loss(id_, headroom, len(degraded), len(waiting)))
+        for machine_id, streams in self._new_losses.items():
+            degraded = streams & (set(decisions.degraded) | self.state.temporary.keys())
+            waiting = (streams & self._stranded_streams) - degraded
+            in_free_capacity = len(streams) - len(degraded) - len(waiting)
+            self.losses.append(Loss(machine_id, in_free_capacity, len(degraded), len(waiting)))
             self.told(str(self.losses[-1]))
-        self._lost.clear()
+        self._new_losses.clear()
 
-    def _give_back(self, id_: str, now_s: float, why: str) -> None:
-        self.told(f"released {id_}: {why}")
-        self._drop(id_)
-        self._unreturned.add(id_)
-        self._return(now_s)
+    def _enforce_budget(self, now_s: float) -> None:
+        for machine_id in self.budget.must_stop(now_s, self.settings.boot_s):
+            if machine_id in self.machines:
+                self._release(machine_id, now_s, f"the budget of ${self.budget.usd:g} is used up")
 
-    def _return(self, now_s: float) -> None:
+    def _release_emptied_machines(self, now_s: float) -> None:
+        """Terminates the machines of a scale-down once nothing runs on them."""
+        for machine_id in sorted(self._scaling_down):
+            if machine_id not in self.machines or self.state.streams_placed_on(machine_id):
+                self._scaling_down.discard(machine_id)
+            elif not self.machines[machine_id].assigned:
+                self._scaling_down.discard(machine_id)
+                self._release(machine_id, now_s, "the fleet is cheaper without it")
+
+    def _release(self, machine_id: str, now_s: float, reason: str) -> None:
+        self.told(f"released {machine_id}: {reason}")
+        self.state.remove_machine(machine_id)
+        self._to_terminate.add(machine_id)
+        self._terminate_pending(now_s)
+
+    def _terminate_pending(self, now_s: float) -> None:
         """Terminates machines. A failed termination is retried, because it is still billed."""
-        for id_ in sorted(self._unreturned):
+        for machine_id in sorted(self._to_terminate):
             try:
-                self.provider.stop(id_)
+                self.provider.stop(machine_id)
             except ProviderError as error:
-                self._complain(str(error), now_s)
+                self._report_problem(str(error), now_s)
                 continue
-            self._unreturned.discard(id_)
-            self.budget.returned(id_, now_s)
+            self._to_terminate.discard(machine_id)
+            self.budget.returned(machine_id, now_s)
 
-    def _stop_for_money(self, now_s: float) -> None:
-        for id_ in self.budget.must_stop(now_s, self.settings.boot_s):
-            if id_ in self.machines:
-                self._give_back(id_, now_s, f"the budget of ${self.budget.usd:g} is used up")
 
-    def _release(self, now_s: float) -> None:
-        """Terminates drained machines once nothing runs on them."""
-        for id_ in sorted(self._leaving):
-            machine = self.machines.get(id_)
-            if machine is None or (self.fleet.machine == machine.slot).any():
-                self._leaving.discard(id_)
-            elif not machine.told:
-                self._leaving.discard(id_)
-                self._give_back(id_, now_s, "the fleet is cheaper without it")
+def _machine_types(problem: Problem) -> dict[str, RentableMachine]:
+    """Returns the machine types of *problem* in the autoscaler's units, by name."""
+    scale = np.array([resource.scale for resource in problem.resources], float)
+    types = {}
+    for machine in problem.machines:
+        capacity = tuple(np.array(machine.capacity) / scale)
+        usd_per_hour = machine.microusd / 1e6
+        types[machine.name] = RentableMachine(
+            machine.name, capacity, usd_per_hour, limit=machine.limit
+        )
+    return types
+
+
+def _initial_arrays(problem: Problem, streams: Sequence[ManagedStream]) -> RunningFleet:
+    """Returns the autoscaler's view of *streams*, without any machine."""
+    class_names = dict.fromkeys(stream.klass for stream in streams)
+    class_indices = {name: index for index, name in enumerate(class_names)}
+    arrays = RunningFleet(
+        resources=len(problem.resources),
+        streams=len(streams),
+        machines=_FREE_SLOTS,
+        groups=max(len(class_indices), 1),
+    )
+    arrays.group[:] = [class_indices[stream.klass] for stream in streams]
+    arrays.fps[:] = [stream.fps for stream in streams]
+    arrays.pixels[:] = [stream.pixels for stream in streams]
+    arrays.stateless[:] = [stream.stateless for stream in streams]
+    arrays.active[:] = True
+    return arrays

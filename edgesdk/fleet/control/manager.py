@@ -18,9 +18,9 @@ from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import ProviderError, UsageError
 from edgesdk.fleet.control.budget import Account, Budget
 from edgesdk.fleet.control.fleet import FleetController
-from edgesdk.fleet.control.observer import ManagedStream
 from edgesdk.fleet.control.report import ManageDocument, RateDocument
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask, Provider
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.models import ModelRegistry

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from edgesdk.errors import Cancelled, ModelError, NetworkUnavailable
-from edgesdk.fleet.control.observer import ManagedStream
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.models.choice import fallback_warning

@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 
 from edgesdk.cluster.status import STATUS, MemberStatus
 from edgesdk.errors import EdgeError, PeerError
+from edgesdk.fleet.control.state import FleetState, ManagedMachine
 from edgesdk.fleet.providers.interface import Ask, Host
 from edgesdk.planner.autoscaler import (
     AnalysisRate,
     FramesSeen,
-    RunningFleet,
     analysis_rate,
     hidden_need,
 )
@@ -52,7 +52,7 @@ def has_restarted(before: MemberStatus, seen: MemberStatus, apart_s: float) -> b
 
 
 class FleetObserver:
-    """Tracks each stream's resource use and *rates*, by slot. *fleet* is not modified.
+    """Tracks each stream's resource use and *rates*, by slot.
 
     *measured* has shape (streams, resources) in the fleet's units; *planned* is used until there is
     a measurement.
@@ -63,13 +63,13 @@ class FleetObserver:
     def __init__(
         self,
         problem: Problem,
-        streams: Sequence[ManagedStream],
-        fleet: RunningFleet,
+        state: FleetState,
         ask: Ask,
         told: Callable[[str], None],
         warm_s: float,
     ) -> None:
-        self._streams, self._fleet = streams, fleet
+        streams = state.streams
+        self._state, self._streams = state, streams
         self._ask, self._told, self._warm_s = ask, told, warm_s
         scale = np.array([r.scale for r in problem.resources], float)
         classes = {c.name: c for c in problem.classes}
@@ -98,22 +98,22 @@ class FleetObserver:
                 found[id_] = sorted(slots[key] for key in here if key in slots)
         return found
 
-    def look(
+    def poll(
         self,
-        machines: Mapping[str, ManagedMachine],
         hosts: Mapping[str, Host],
         now_s: float,
         *,
         also: AbstractSet[str] = frozenset(),
-        guests: AbstractSet[str] = frozenset(),
         fresh_s: float = 0.0,
     ) -> set[str]:
         """Queries all ready machines, keeping the previous values of those that do not respond.
 
-        *also* lists further machines to query, and those that do not respond are returned. *guests*
-        lists machines that also run other machines' streams, so their use is not attributed.
+        *also* lists further machines to query, and those that do not respond are returned.
         Machines that responded less than *fresh_s* seconds ago are not queried.
         """
+        machines = self._state.machines
+        # Their use cannot be attributed, because they also run the streams of other machines.
+        standing_in = set(self._state.temporary.values())
         ids = [
             id_
             for id_, machine in machines.items()
@@ -124,7 +124,7 @@ class FleetObserver:
         silent = set()
         asked_s, answers = time.monotonic(), statuses(self._ask, ready)
         answered_s = time.monotonic()
-        placed = self._fleet.streams_by_machine() if answers else {}
+        placed = self._state.arrays.streams_by_machine() if answers else {}
         for id_, seen in answers.items():
             if id_ not in machines:
                 if isinstance(seen, EdgeError):
@@ -148,8 +148,8 @@ class FleetObserver:
             if before is None:
                 continue
             if not is_same:
-                machine.told = None  # the agent restarted and may have lost its assignment
-            elif id_ not in guests:
+                self._state.forget_assignment(id_)
+            elif id_ not in standing_in:
                 self._compare(machine, placed.get(machine.slot, []), before, seen, now_s - then)
         return silent
 
@@ -216,7 +216,7 @@ class FleetObserver:
             self._memory: seen.machine.memory / 1e9,
         }
         for resource, amount in used.items():
-            if resource is None or machine.at_s - machine.told_s < self._warm_s:
+            if resource is None or machine.at_s - machine.assigned_s < self._warm_s:
                 continue
             shares = self.planned[mine, resource]
             total = float(shares.sum())
@@ -225,29 +225,6 @@ class FleetObserver:
                 if resource == self._cpu and slot in self.rates:
                     part = hidden_need(part, self.rates[slot])
                 self.measured[slot, resource] = part
-
-
-@dataclass(frozen=True, slots=True)
-class ManagedStream:
-    """Describes one camera of one class: the application on it, and its desired rate.
-
-    models: the fleet's model for each of the application's requirements; without one, a machine
-    chooses.
-    """
-
-    klass: str
-    camera: str
-    uri: str
-    app: str
-    fps: float
-    pixels: int = 0
-    stateless: bool = True
-    keyframes: bool = False
-    models: tuple[tuple[str, str], ...] = ()
-
-    @property
-    def name(self) -> str:
-        return f"{self.klass}/{self.camera}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,23 +244,3 @@ class Loss:
         )
         said = [f"{count} {words}" for count, words in parts if count]
         return f"{self.machine}: {', '.join(said) or 'it had no streams'}"
-
-
-@dataclass(eq=False)
-class ManagedMachine:
-    """The state of a machine. *unanswered* counts consecutive missed responses, *heard_s* is the
-    time of the last response, and *refuses* is true if the machine is up but no agent listens.
-    """
-
-    slot: int
-    told: tuple[int, ...] | None = None
-    """The streams of its last assignment; None before the first."""
-    seen: MemberStatus | None = None
-    at_s: float = 0.0
-    received_s: float = 0.0
-    """When *seen* had arrived, on the monotonic clock."""
-    told_s: float = 0.0
-    began_s: float = 0.0
-    heard_s: float = 0.0
-    unanswered: int = 0
-    refuses: bool = False

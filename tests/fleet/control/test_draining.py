@@ -10,8 +10,8 @@ import pytest
 from edgesdk.errors import PeerError, ProviderError
 from edgesdk.fleet.control.fleet import FleetController
 from edgesdk.fleet.control.handovers import HandoverJournal
-from edgesdk.fleet.control.observer import ManagedStream
 from edgesdk.fleet.control.results import ResultProvider
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Host
 from edgesdk.planner.problem import Machine, MachineType, Plan, Problem, Resource, StreamClass
 from edgesdk.runtime.lease import ManagerLease

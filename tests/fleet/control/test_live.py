@@ -98,7 +98,7 @@ def test_a_frozen_agent_is_lost_its_streams_run_as_guests_and_then_on_another(si
         assert frozen not in live.where().values()
         assert moved(before, live.where()) == {c for c in before if before[c] == frozen}
         assert any("runs on" in words and "until then" in words for words in told)
-        assert not live.assigner.guests
+        assert not live.state.temporary
         assert not os.path.exists(f"/proc/{pid}"), "another was started in its place"
     finally:
         print(*told, sep="\n")

@@ -5,9 +5,9 @@ from functools import partial
 
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.fleet.control.assigner import FleetAssigner
-from edgesdk.fleet.control.observer import ManagedMachine, ManagedStream
+from edgesdk.fleet.control.state import FleetState, ManagedStream
 from edgesdk.fleet.providers.local import LocalProcesses
-from edgesdk.planner.autoscaler import RunningFleet
+from edgesdk.planner.autoscaler import RentableMachine, RunningFleet
 from tests.fleet.control.site import results
 from tests.waiting import wait_for
 
@@ -63,6 +63,14 @@ def counts(camera: edge.Camera):
 """
 
 
+def fleet_state(streams, machine_ids):
+    arrays = RunningFleet(resources=1, streams=len(streams), machines=2, groups=len(streams))
+    state = FleetState(streams, arrays)
+    for machine_id in machine_ids:
+        state.add_machine(machine_id, 0, RentableMachine("box", (1.0,), 0.0), 0.0)
+    return state
+
+
 def test_applications_on_one_camera_each_keep_their_own_state(tmp_path):
     """One joins the other on its machine, and then both move together."""
     (tmp_path / "tally.py").write_text(TALLY)
@@ -71,9 +79,8 @@ def test_applications_on_one_camera_each_keep_their_own_state(tmp_path):
     with closing(LocalProcesses(tmp_path / "agents", {"box": 2})) as nodes:
         ids = nodes.start("box"), nodes.start("box")
         wait_for(lambda: all(host.state == "ready" for host in nodes.hosts().values()))
-        fleet = RunningFleet(resources=1, streams=2, machines=2, groups=2)
-        machines = {id_: ManagedMachine(slot) for slot, id_ in enumerate(ids)}
-        assigner = FleetAssigner(streams, fleet, partial(request, nodes.operator), print)
+        state = fleet_state(streams, ids)
+        assigner = FleetAssigner(state, partial(request, nodes.operator), print)
 
         def tallies(name):
             found = [r for id_ in ids for r in results(tmp_path / "agents" / id_)]
@@ -81,9 +88,11 @@ def test_applications_on_one_camera_each_keep_their_own_state(tmp_path):
             return [r["outputs"]["tally"]["frames"] for r in found if r["app"] == name]
 
         for places, moved in (([0, 1], []), ([1, 1], [0]), ([0, 0], [0, 1])):
-            assigner.left.update({slot: ids[fleet.machine[slot]] for slot in moved})
-            fleet.machine[:] = places
-            assigner.assign(machines, nodes.hosts(), 0.0)
+            for stream in moved:
+                state.begin_migration(stream, ids[state.slot_of(stream)])
+            for stream, slot in enumerate(places):
+                state.place(stream, slot)
+            assigner.assign(nodes.hosts(), 0.0)
             for name in "ab":
                 enough = len(tallies(name)) + 5
                 wait_for(lambda name=name, enough=enough: len(tallies(name)) > enough)
@@ -108,21 +117,19 @@ def test_tracks_keep_their_ids_and_sums_their_content(tmp_path):
     try:
         one, other = nodes.start("box"), nodes.start("box")
         wait_for(lambda: all(host.state == "ready" for host in nodes.hosts().values()))
-        fleet = RunningFleet(resources=1, streams=1, machines=2, groups=1)
-        machines = {one: ManagedMachine(0), other: ManagedMachine(1)}
+        state = fleet_state(streams, [one, other])
         assigner = FleetAssigner(
-            streams,
-            fleet,
+            state,
             lambda address, verb, body: request(nodes.operator, address, verb, body),
             told.append,
         )
-        fleet.machine[0] = 0
-        assigner.assign(machines, nodes.hosts(), 0.0)
+        state.place(0, 0)
+        assigner.assign(nodes.hosts(), 0.0)
         folders = [tmp_path / "agents" / name for name in (one, other)]
         wait_for(lambda: len(results(folders[0])) > 60)
-        fleet.machine[0] = 1
-        assigner.left[0] = one
-        assigner.assign(machines, nodes.hosts(), 1.0)
+        state.place(0, 1)
+        state.begin_migration(0, one)
+        assigner.assign(nodes.hosts(), 1.0)
         wait_for(lambda: len(results(folders[1])) > 20)
     finally:
         print(*told, sep="\n")

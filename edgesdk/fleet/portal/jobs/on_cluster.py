@@ -22,9 +22,9 @@ from edgesdk.cluster.status import MemberStatus
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.fleet import FleetController
-from edgesdk.fleet.control.observer import ManagedStream
 from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
 from edgesdk.fleet.portal.programs import Program
 from edgesdk.fleet.providers.existing import ExistingNodes
