@@ -7,7 +7,7 @@ joined by the same rules that apply within one. Times are UTC microseconds, as i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -21,7 +21,7 @@ PEAK_US = 5_000_000
 # The tracker keeps a hidden track for 30 s by default, and for at least three frames. An id that
 # returns after both belongs to a new tracker, as after a reload.
 HIDDEN_US, HIDDEN_FRAMES = 35_000_000, 3
-_NEVER = -1
+_BEYOND_RESTART = -1  # in place of a frame count
 
 Box = tuple[float, float, float, float]
 Column = NDArray[Any]
@@ -104,8 +104,8 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     box: Box | None = None
     votes: dict[str, int] = {}
     direction: str = ""
-    before: int = _NEVER
-    after: int = _NEVER
+    before: int = _BEYOND_RESTART
+    after: int = _BEYOND_RESTART
 
     @property
     def label(self) -> str:
@@ -116,7 +116,7 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
         """Returns whether *later*, of the next summary of the same tracker, is the same track."""
         return (
             self.track == later.track
-            and _NEVER not in (self.after, later.before)
+            and _BEYOND_RESTART not in (self.after, later.before)
             and not set(self.outputs).isdisjoint(later.outputs)
             and (
                 later.start_us - self.end_us <= HIDDEN_US
@@ -148,185 +148,243 @@ class EventSummary(msgspec.Struct, frozen=True):
             return []
         first_us, last_us = self.first.utc_us, self.last.utc_us
         return [
-            one
-            for one in self.events
-            if _is_near(one.before, one.start_us - first_us)
-            or _is_near(one.after, last_us - one.end_us)
+            event
+            for event in self.events
+            if _may_be_hidden(event.before, event.start_us - first_us)
+            or _may_be_hidden(event.after, last_us - event.end_us)
         ]
 
 
 def summarise(results: ResultColumns) -> EventSummary:
     """Returns the events of *results*."""
-    count = len(results.utc_us)
-    if not count:
+    frame_count = len(results.utc_us)
+    if not frame_count:
         return EventSummary()
-    runs = _runs(results)
-    events: list[StoredEvent] = []
-    seen: list[tuple[Sightings, Column]] = []
-    # The fullest output first: the others may be filtered views of the same tracks.
-    for name, found in sorted(results.tracks.items(), key=lambda one: (-len(one[1].frame), one[0])):
-        owners = np.zeros(len(found.frame), np.int64)
-        for rows in _split_tracks(results, runs, found):
-            known = _same_sighting(seen, found, rows[0])
-            if known is None:
-                owners[rows] = len(events)
-                events.append(_track(results, runs, name, found, rows))
-            else:
-                owners[rows] = known
-                events[known] = replace(events[known], outputs=(*events[known].outputs, name))
-        seen.append((found, owners))
-    mentioned = (_mentioned(results, mention) for mention in results.mentions)
-    events += {_identity(one): one for one in mentioned if one is not None}.values()
-    columns = results.utc_us, results.incarnation, results.sequence, results.counted
-    first, last = (FrameMark(*(int(column[at]) for column in columns)) for at in (0, -1))
-    busy = np.flatnonzero(results.objects)
-    peaks = zip(results.utc_us[busy].tolist(), results.objects[busy].tolist(), strict=True)
+    runs = _tracker_runs(results)
+    events = _track_events(results, runs) + _counter_events(results)
+    occupied = np.flatnonzero(results.objects)
+    peaks = zip(results.utc_us[occupied].tolist(), results.objects[occupied].tolist(), strict=True)
     return EventSummary(
-        count, first, last, bool(runs[0] != runs[-1]), events, highest(peaks, PEAK_US)
+        frames=frame_count,
+        first=_frame_mark(results, 0),
+        last=_frame_mark(results, -1),
+        restarted=bool(runs[0] != runs[-1]),
+        events=events,
+        peaks=highest(peaks, PEAK_US),
     )
+
+
+def _frame_mark(results: ResultColumns, frame: int) -> FrameMark:
+    return FrameMark(
+        utc_us=int(results.utc_us[frame]),
+        incarnation=int(results.incarnation[frame]),
+        sequence=int(results.sequence[frame]),
+        counted=int(results.counted[frame]),
+    )
+
+
+def _track_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
+    """Returns one event per track, however many outputs show it."""
+    events: list[StoredEvent] = []
+    earlier_outputs: list[tuple[Sightings, Column]] = []  # each with the event index of its rows
+    # The fullest output first: the others may be filtered views of the same tracks.
+    for output in sorted(results.tracks, key=lambda name: (-len(results.tracks[name].frame), name)):
+        sightings = results.tracks[output]
+        event_of_row = np.zeros(len(sightings.frame), np.int64)
+        for rows in _split_tracks(results, runs, sightings):
+            index = _existing_event(earlier_outputs, sightings, rows[0])
+            if index is None:
+                index = len(events)
+                events.append(_track_event(results, runs, output, sightings, rows))
+            else:
+                events[index] = replace(events[index], outputs=(*events[index].outputs, output))
+            event_of_row[rows] = index
+        earlier_outputs.append((sightings, event_of_row))
+    return events
+
+
+def _counter_events(results: ResultColumns) -> list[StoredEvent]:
+    """Returns the events that counters reported, each once."""
+    events = {}
+    for mention in results.mentions:
+        event = _counter_event(results, mention)
+        if event is not None:
+            events[_identity(event)] = event
+    return list(events.values())
 
 
 def joined(early: EventSummary, late: EventSummary) -> EventSummary:
     """Returns the summary of two consecutive periods, which may share one frame."""
-    if early.last is None or late.first is None:
-        return late if early.last is None else early
-    same = early.is_continued_by(late)
-    shared = int(early.last == late.first)
-    events, waiting = [], [one for one in early.open_tracks() if same]
-    known = {_identity(one) for one in early.events if one.start_us == late.first.utc_us}
-    continued = set()
-    for one in late.events:
-        begun = next((other for other in waiting if other.is_continued_by(one)), None)
-        if begun is not None:
-            waiting.remove(begun)
-            continued.add(id(begun))
-            events.append(_merged(begun, one))
-        elif _identity(one) not in known:
-            reaches = same and not early.restarted and one.before != _NEVER
-            before = one.before + early.frames - shared if reaches else _NEVER
-            events.append(replace(one, before=before))
-    for one in early.events:
-        if id(one) not in continued:
-            reaches = same and not late.restarted and one.after != _NEVER
-            after = one.after + late.frames - shared if reaches else _NEVER
-            events.append(replace(one, after=after))
+    if early.last is None:
+        return late
+    if late.first is None:
+        return early
+    same_tracker = early.is_continued_by(late)
+    shared_frames = int(early.last == late.first)
+    open_tracks = early.open_tracks() if same_tracker else []
+    in_shared_frame = set()
+    for event in early.events:
+        if event.start_us == late.first.utc_us:
+            in_shared_frame.add(_identity(event))
+
+    events = []
+    merged_ids = set()
+    for event in late.events:
+        first_part = next((track for track in open_tracks if track.is_continued_by(event)), None)
+        if first_part is not None:
+            open_tracks.remove(first_part)
+            merged_ids.add(id(first_part))
+            events.append(_merged(first_part, event))
+        elif _identity(event) not in in_shared_frame:
+            before = _BEYOND_RESTART
+            if same_tracker and not early.restarted and event.before != _BEYOND_RESTART:
+                before = event.before + early.frames - shared_frames
+            events.append(replace(event, before=before))
+    for event in early.events:
+        if id(event) not in merged_ids:
+            after = _BEYOND_RESTART
+            if same_tracker and not late.restarted and event.after != _BEYOND_RESTART:
+                after = event.after + late.frames - shared_frames
+            events.append(replace(event, after=after))
+
     return EventSummary(
-        early.frames + late.frames - shared,
-        early.first,
-        late.last,
-        early.restarted or late.restarted or not same,
-        events,
-        highest([*early.peaks, *late.peaks], PEAK_US),
+        frames=early.frames + late.frames - shared_frames,
+        first=early.first,
+        last=late.last,
+        restarted=early.restarted or late.restarted or not same_tracker,
+        events=events,
+        peaks=highest([*early.peaks, *late.peaks], PEAK_US),
     )
 
 
-def highest(peaks: Any, step_us: int) -> list[tuple[int, int]]:
+def highest(peaks: Iterable[tuple[int, int]], step_us: int) -> list[tuple[int, int]]:
     """Returns the highest of *peaks*, pairs of time and count, in each step of time."""
-    found: dict[int, tuple[int, int]] = {}
+    peak_of_step: dict[int, tuple[int, int]] = {}
     for utc_us, count in peaks:
-        if count > found.get(utc_us // step_us, (0, 0))[1]:
-            found[utc_us // step_us] = utc_us, count
-    return sorted(found.values())
+        step = utc_us // step_us
+        _, highest_count = peak_of_step.get(step, (0, 0))
+        if count > highest_count:
+            peak_of_step[step] = utc_us, count
+    return sorted(peak_of_step.values())
 
 
-def _is_near(frames: int, apart_us: int) -> bool:
-    return frames != _NEVER and (frames <= HIDDEN_FRAMES or apart_us <= HIDDEN_US)
+def _may_be_hidden(frames: int, apart_us: int) -> bool:
+    return frames != _BEYOND_RESTART and (frames <= HIDDEN_FRAMES or apart_us <= HIDDEN_US)
 
 
 def _identity(event: StoredEvent) -> tuple[Any, ...]:
-    return event.crossing and event.outputs, event.track, event.start_us
+    """Returns a key for duplicates. A track is one event in all outputs; each line has its own."""
+    return event.outputs if event.crossing else (), event.track, event.start_us
 
 
-def _runs(results: ResultColumns) -> Column:
+def _tracker_runs(results: ResultColumns) -> Column:
     """Numbers the lifetimes of the tracker, by frame.
 
     A camera that is not recorded begins at incarnation 1 after every restart, and a reload keeps
     the incarnation. Then the sequence or the counters start again.
     """
-    runs, used = np.zeros(len(results.utc_us), np.int64), 0
+    runs, run_count = np.zeros(len(results.utc_us), np.int64), 0
     for incarnation in np.unique(results.incarnation):
         rows = np.flatnonzero(results.incarnation == incarnation)
         is_reset = (np.diff(results.sequence[rows]) <= 0) | (np.diff(results.counted[rows]) < 0)
         restarts = np.cumsum(is_reset & (np.diff(results.utc_us[rows]) > 0))
-        runs[rows] = used + np.r_[0, restarts]
-        used = int(runs[rows[-1]]) + 1
+        runs[rows] = run_count + np.r_[0, restarts]
+        run_count = int(runs[rows[-1]]) + 1
     return runs
 
 
-def _split_tracks(results: ResultColumns, runs: Column, found: Sightings) -> list[Column]:
-    """Returns the rows of each track in *found*, in the order of their frames."""
-    if not len(found.frame):
+def _split_tracks(results: ResultColumns, runs: Column, sightings: Sightings) -> list[Column]:
+    """Returns the rows of each track in *sightings*, in the order of their frames."""
+    if not len(sightings.frame):
         return []
-    order = np.lexsort((found.frame, found.track, runs[found.frame]))
-    frames = found.frame[order]
+    order = np.lexsort((sightings.frame, sightings.track, runs[sightings.frame]))
+    frames = sightings.frame[order]
     hidden = (np.diff(results.utc_us[frames]) > HIDDEN_US) & (np.diff(frames) > HIDDEN_FRAMES + 1)
-    another = (np.diff(found.track[order]) != 0) | (np.diff(runs[frames]) != 0)
-    return np.split(order, np.flatnonzero(hidden | another) + 1)
+    is_other_track = (np.diff(sightings.track[order]) != 0) | (np.diff(runs[frames]) != 0)
+    return np.split(order, np.flatnonzero(hidden | is_other_track) + 1)
 
 
-def _row_of(found: Sightings, frame: int, track: int) -> int | None:
-    first, end = np.searchsorted(found.frame, (frame, frame + 1))
-    return next((row for row in range(first, end) if found.track[row] == track), None)
+def _row_of(sightings: Sightings, frame: int, track: int) -> int | None:
+    first, end = np.searchsorted(sightings.frame, (frame, frame + 1))
+    return next((row for row in range(first, end) if sightings.track[row] == track), None)
 
 
-def _same_sighting(seen: list[tuple[Sightings, Column]], found: Sightings, row: int) -> int | None:
-    """Returns the number of the event that already has this id, box and frame."""
-    for other, owners in seen:
-        there = _row_of(other, found.frame[row], found.track[row])
-        if there is not None and (other.box[there] == found.box[row]).all():
-            return int(owners[there])
+def _existing_event(
+    earlier_outputs: list[tuple[Sightings, Column]], sightings: Sightings, row: int
+) -> int | None:
+    """Returns the index of the event that already has the id, box and frame of *row*."""
+    for other, event_of_row in earlier_outputs:
+        other_row = _row_of(other, sightings.frame[row], sightings.track[row])
+        if other_row is not None and (other.box[other_row] == sightings.box[row]).all():
+            return int(event_of_row[other_row])
     return None
 
 
-def _box(results: ResultColumns, found: Sightings, row: int) -> Box:
-    frame = found.frame[row]
+def _relative_box(results: ResultColumns, sightings: Sightings, row: int) -> Box:
+    frame = sightings.frame[row]
     size = np.maximum([results.width[frame], results.height[frame]] * 2, 1)
-    x1, y1, x2, y2 = np.nan_to_num(found.box[row] / size).clip(0, 1).round(4).tolist()
+    x1, y1, x2, y2 = np.nan_to_num(sightings.box[row] / size).clip(0, 1).round(4).tolist()
     return x1, y1, x2, y2
 
 
-def _track(
-    results: ResultColumns, runs: Column, output: str, found: Sightings, rows: Column
+def _track_event(
+    results: ResultColumns, runs: Column, output: str, sightings: Sightings, rows: Column
 ) -> StoredEvent:
-    first, last = int(found.frame[rows[0]]), int(found.frame[rows[-1]])
-    best = rows[found.score[rows].argmax()]
-    votes = np.bincount(found.label[rows]).tolist()
+    first, last = int(sightings.frame[rows[0]]), int(sightings.frame[rows[-1]])
+    best = rows[sightings.score[rows].argmax()]
+    votes = np.bincount(sightings.label[rows]).tolist()
     return StoredEvent(
         crossing=False,
-        track=int(found.track[best]),
+        track=int(sightings.track[best]),
         outputs=(output,),
         start_us=int(results.utc_us[first]),
         end_us=int(results.utc_us[last]),
-        best_us=int(results.utc_us[found.frame[best]]),
-        score=round(float(found.score[best]), 3),
-        box=_box(results, found, best),
-        votes={found.labels[code]: count for code, count in enumerate(votes) if count},
-        before=first if runs[first] == runs[0] else _NEVER,
-        after=len(runs) - 1 - last if runs[last] == runs[-1] else _NEVER,
+        best_us=int(results.utc_us[sightings.frame[best]]),
+        score=round(float(sightings.score[best]), 3),
+        box=_relative_box(results, sightings, best),
+        votes={sightings.labels[code]: count for code, count in enumerate(votes) if count},
+        before=first if runs[first] == runs[0] else _BEYOND_RESTART,
+        after=len(runs) - 1 - last if runs[last] == runs[-1] else _BEYOND_RESTART,
     )
 
 
-def _mentioned(results: ResultColumns, mention: Mention) -> StoredEvent | None:
+def _counter_event(results: ResultColumns, mention: Mention) -> StoredEvent | None:
     """Returns a crossing; or a new track, unless an output with its boxes lists it anyway."""
-    at = int(results.utc_us[mention.frame])
-    event = StoredEvent(mention.crossed, mention.track, (mention.output,), at, at, at)
+    utc_us = int(results.utc_us[mention.frame])
+    event = StoredEvent(
+        crossing=mention.crossed,
+        track=mention.track,
+        outputs=(mention.output,),
+        start_us=utc_us,
+        end_us=utc_us,
+        best_us=utc_us,
+    )
     if mention.crossed:
         event = replace(event, direction=_direction(results.lines[mention.output], mention.frame))
-    for _, found in sorted(results.tracks.items()):
-        row = _row_of(found, mention.frame, mention.track)
-        if row is not None:
-            if not mention.crossed:
-                return None
-            score, votes = round(float(found.score[row]), 3), {found.labels[found.label[row]]: 1}
-            return replace(event, score=score, box=_box(results, found, row), votes=votes)
+    for _, sightings in sorted(results.tracks.items()):
+        row = _row_of(sightings, mention.frame, mention.track)
+        if row is None:
+            continue
+        if not mention.crossed:
+            return None
+        return replace(
+            event,
+            score=round(float(sightings.score[row]), 3),
+            box=_relative_box(results, sightings, row),
+            votes={sightings.labels[sightings.label[row]]: 1},
+        )
     return event
 
 
 def _direction(counts: Column, frame: int) -> str:
     """Returns ``in`` or ``out``; empty if tracks crossed both ways in that frame."""
     change = counts[frame] - counts[frame - 1] if frame else counts[frame]
-    came_in, went_out = (counts[frame] if (change < 0).any() else change) > 0
-    return "" if came_in == went_out else "in" if came_in else "out"
+    if (change < 0).any():  # the counter has restarted
+        change = counts[frame]
+    came_in, went_out = change > 0
+    if came_in == went_out:
+        return ""
+    return "in" if came_in else "out"
 
 
 def _merged(early: StoredEvent, late: StoredEvent) -> StoredEvent:
